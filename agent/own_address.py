@@ -14,6 +14,7 @@ from ipaddress import ip_address
 
 from rostra.agent.config import SETTINGS, Config, ConfigErrors
 from rostra.agent.settings.interfaces import interface_addresses
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
 from rostra.runtime.process import systemd
@@ -57,7 +58,7 @@ class AddressWatch:
                 stop()
                 break
             suspend(self.failure)
-            await asyncio.sleep(POLL_S)
+            await next_tick(POLL_S)
         await asyncio.Event().wait()
 
     def check(self, interfaces: Interfaces, now: float) -> bool:

@@ -31,6 +31,7 @@ from rostra.dns.resolver import AliasLookup, Count, Draw, Explain, Resolver, Wai
 from rostra.dns.source import Loading, Source
 from rostra.dns.wildcard import WildcardTransport
 from rostra.runtime.concurrency.tasks import Tasks
+from rostra.runtime.concurrency.ticks import until_tick_s
 from rostra.runtime.network import listeners
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
@@ -416,7 +417,7 @@ class DnsServer:
         self._timed = self._untimed = self._explained = 0
         self.untrusted.tick()
         loop = asyncio.get_running_loop()
-        self._ticker = loop.call_later(1.0, self._tick)
+        self._ticker = loop.call_later(until_tick_s(1.0), self._tick)
         try:
             self.resolver.tick()
         except Exception as e:

@@ -95,6 +95,8 @@ class Contact:
         self.session_timeout_s = 0.0
         #: True once a client has used a session of another node, to which that timeout does not apply.
         self.has_foreign_sessions = False
+        #: Called at each event that ends the phase `CURRENT`, or leads further from it.
+        self.on_loss: Callable[[], None] = lambda: None
         self._clock = clock
         self._is_server = is_server
         self._raft_multiplier = raft_multiplier
@@ -123,10 +125,12 @@ class Contact:
     def leader_lost(self) -> None:
         """Record that the connection has ended, or that its server knows no leader."""
         self._least_phase = max(self._least_phase, Phase.FAILING_OVER)
+        self.on_loss()
 
     def attempt_failed(self) -> None:
         """Record that no server has accepted a connection. A server's agent may not have tried the others yet."""
         self._least_phase = max(self._least_phase, Phase.CUT_OFF if self._is_server else Phase.OUTAGE)
+        self.on_loss()
 
     # -- what follows ---------------------------------------------------------------------------------------------
 

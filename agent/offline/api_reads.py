@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -76,6 +76,8 @@ class StoredReads:
     def __init__(self, watches: ApiWatches, own: OwnServices, other_files: Sequence[StateFile]) -> None:
         self.watches = watches
         self.own = own
+        #: Called when `take_notes` gets work to do.
+        self.on_first_note: Callable[[], None] = lambda: None
         self._tokens = watches.tokens
         self._outage = watches.outage
         self._other_files = other_files
@@ -94,6 +96,8 @@ class StoredReads:
             path = query.key if isinstance(query, GetKey) else query.prefix
             if not path.startswith(self.watches.prefixes):
                 return
+        if not self._notes:
+            self.on_first_note()
         self._notes[id(rows)] = query, token, rows
 
     def take_notes(self) -> None:

@@ -155,6 +155,11 @@ class ApiWatches(StoredWatches):
         self._readers = readers
         self._pending = dict.fromkeys((*self._configured, *self._pending, *self._used, *self._own))
 
+    @property
+    def has_pending(self) -> bool:
+        """True if `open_some` has more to do."""
+        return bool(self._pending)
+
     def open_some(self) -> None:
         """Open the missing watches of a few subjects."""
         count = min(STEP_SUBJECTS, 1 + STEP_PAIRS // max(1, len(self._readers)))

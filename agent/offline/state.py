@@ -28,6 +28,7 @@ from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.settings.table import Config
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
+from rostra.runtime.concurrency.ticks import next_tick, until_tick_s
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.metrics import Metrics
@@ -42,7 +43,9 @@ log = logging.get("agent.offline")
 
 #: In the order of their stamps.
 FILE_NAMES = ("dns", "permissions", "endpoints", "catalog", "keys")
+#: The interval of polls while there is work or no leader, and otherwise.
 POLL_S = 0.2
+IDLE_POLL_S = 1.0
 MAINTAIN_S = 2.0
 #: How often unchanged files are written, so that a restarted agent knows their age.
 REWRITE_S = 600.0
@@ -132,6 +135,10 @@ class OfflineState:
         self._written_owner = owner()
         self.is_discarded = False
         self._has_local_change = False
+        self._has_work = asyncio.Event()
+        contact.on_loss = self._has_work.set
+        self.reads.on_first_note = self._has_work.set
+        self.tokens.on_new_version = self._has_work.set
 
     def _open(self, data_dir: Path, name: str) -> StateFile:
         slot = StampSlot(data_dir / "agent.lock", FILE_NAMES.index(name))
@@ -203,13 +210,21 @@ class OfflineState:
         unfollow = self._sync.local.on_change(self._local_changed)
         try:
             while True:
+                self._has_work.clear()
                 self.poll()
-                await asyncio.sleep(POLL_S)
+                if not self._is_idle() or await wait_at_most(until_tick_s(IDLE_POLL_S), self._has_work.wait()):
+                    await next_tick(POLL_S)
         finally:
             unfollow()
 
+    def _is_idle(self) -> bool:
+        """Return whether only an event, or the periodic maintenance, can give `poll` something to do."""
+        is_recovering = self.outage.has_unsynced_changes or self._own.is_active
+        return self.outage.phase is Phase.CURRENT and not is_recovering and not self._api.has_pending
+
     def _local_changed(self) -> None:
         self._has_local_change = True
+        self._has_work.set()
         if self.mesh and self._sync.local.last_change.proxies:
             self._maintain_at = 0.0  # store the permissions of a new proxy's token
 
@@ -235,7 +250,7 @@ class OfflineState:
             self._phase_changed(previous)
         is_due = phase != previous or time.monotonic() >= self._maintain_at
         if is_due:
-            self._maintain_at = time.monotonic() + MAINTAIN_S
+            self._maintain_at = time.monotonic() + MAINTAIN_S - POLL_S / 2  # a late poll must not skip a tick
         if is_due and is_current:
             self._maintain()
         if is_due and max(phase, previous) >= Phase.CUT_OFF:
@@ -282,7 +297,7 @@ class OfflineState:
                 await asyncio.sleep(PROBLEM_S)
                 continue
             self.tokens.are_rules_known = not defaults["acl_enabled"]
-            self.tokens.version += 1
+            self.tokens.raise_version()
             if defaults["acl_enabled"]:
                 await self._api.forget_all()
             return

@@ -75,6 +75,7 @@ class StoredTokens:
         self._anybody = Reader(_key(""), Record({}, 0.0, 0.0), unrestricted)
         #: Grows when a token is added, removed or changed.
         self.version = 0
+        self.on_new_version: Callable[[], None] = lambda: None
         #: False if ACLs are off at this agent, until the servers have said that they are off there too.
         self.are_rules_known = has_acls
         self._unfollow: dict[str, Callable[[], None]] = {}
@@ -151,8 +152,12 @@ class StoredTokens:
             record = Record({"": row}, now, now)
             self._file.put(key, record, is_restrictive=True)
             self._readers[key] = Reader(key, record, state)
-            self.version += 1
+            self.raise_version()
         return True
+
+    def raise_version(self) -> None:
+        self.version += 1
+        self.on_new_version()
 
     async def commit(self) -> None:
         await self._file.commit()
@@ -267,10 +272,10 @@ class StoredTokens:
     def _follow(self, token: str) -> None:
         if token not in self._unfollow:
             self._unfollow[token] = self._watches.follow(token, lambda state: None, of_proxy=True)
-            self.version += 1
+            self.raise_version()
 
     def _forget(self, token: str) -> None:
         self._unfollow.pop(token)()
         self._file.remove(_key(token))
         self._readers.pop(_key(token), None)
-        self.version += 1
+        self.raise_version()

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from rostra.agent.envoy.admin import short_path
 from rostra.agent.envoy.supervision.succession import UNIT_PREFIX
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 
 SOCKET = "proxies.sock"
@@ -50,7 +51,7 @@ async def mirror_conditions(directory: Path) -> None:
         for part in shown - current:
             conditions.clear(UNIT_PREFIX + part)
         shown = current
-        await asyncio.sleep(POLL_S)
+        await next_tick(POLL_S)
 
 
 async def _fetch(directory: Path) -> list[tuple[str, str, str, bool]]:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.proxy_choice import service_of
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.tls.validity import CLOCK_REMEDY
 
@@ -27,7 +26,7 @@ async def report_invalid_leaves(configs: ProxyConfigs) -> None:
     """Poll the leaves until cancelled. A leaf can become valid or invalid without any event, when the clock is set."""
     may_have_checks = True
     while True:
-        await asyncio.sleep(POLL_S)
+        await next_tick(POLL_S)
         invalid = configs.leaves.problems()
         if problems := invalid or configs.leaves.renewal_problems():
             remedy = CLOCK_REMEDY if configs.leaves.servers.connected else OFFLINE_REMEDY

@@ -37,6 +37,7 @@ from rostra.agent.registration import own_node
 from rostra.agent.registration.bounds import SERVERS_SERVICE, check_fields, in_commands, service_fields
 from rostra.agent.registration.inventory import Index
 from rostra.runtime.concurrency.tasks import Tasks, finish_all, wait_at_most
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
 from rostra.runtime.observability.metrics import Histogram, Metrics
@@ -967,7 +968,7 @@ class AntiEntropy:
         due = loop.time() + self.full_every_s * (1.0 + self.random())
         was_connected = self.servers.connected
         while True:
-            await asyncio.sleep(min(1.0, self.full_every_s))
+            await next_tick(min(1.0, self.full_every_s))
             is_connected = self.servers.connected
             if loop.time() >= due or (is_connected and not was_connected):
                 due = loop.time() + self.full_every_s * (1.0 + self.random())

@@ -71,6 +71,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
 from rostra.mesh.unapplied import refusals
 from rostra.runtime.concurrency.tasks import Tasks, finish_all
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.network.targets import ANYWHERE, Targets
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
@@ -726,13 +727,13 @@ class LocalAgent:
 
     async def _maintain_ports(self) -> None:
         while True:
-            await asyncio.sleep(OUTAGE_POLL_S)
+            await next_tick(OUTAGE_POLL_S)
             await self.ports.store()
             await self._move_to_vacant_ports()
 
     async def _repeat_failed_checks(self) -> None:
         while True:
-            await asyncio.sleep(OUTAGE_POLL_S)
+            await next_tick(OUTAGE_POLL_S)
             for check in self.recovery.due_probes():
                 self._runner.probe_again(check)
 

@@ -28,6 +28,7 @@ import orjson
 from rostra.agent.definitions.fields import frozen
 from rostra.agent.registration.wal import WriteAheadLog, folder_name, remove_file, write_whole
 from rostra.mesh.fields import Json
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.storage import damaged_files
 from rostra.wire.errors import Internal
@@ -98,7 +99,7 @@ class Files:
     async def keep_retrying(self) -> None:
         """Retry the changes that are not stored yet, until cancelled."""
         while True:
-            await asyncio.sleep(RETRY_S)
+            await next_tick(RETRY_S)
             if self._unstored:
                 await self._run(self._retry)
 

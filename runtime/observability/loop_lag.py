@@ -6,10 +6,10 @@ previous sample.
 
 A sample misses the part of a callback that ran before the timer was due. With the default interval of 100 ms, only one
 in a hundred callbacks that take 3 ms is recorded as over 2 ms. That is enough to reveal frequent long callbacks, and
-costs almost nothing.
+costs almost nothing. An idle loop is sampled only every `IDLE_TICK_S`.
 
-For benchmarks (bench/agent/loop_lag.py), the environment variable ROSTRA_LOOP_TICK_MS sets the interval. An interval of
-1 ms costs 3% CPU. With 0, every loop iteration is measured, and the loop never sleeps.
+For benchmarks (bench/agent/loop_lag.py), the environment variable ROSTRA_LOOP_TICK_MS sets a fixed interval. An
+interval of 1 ms costs 3% CPU. With 0, every loop iteration is measured, and the loop never sleeps.
 """
 
 from __future__ import annotations
@@ -19,9 +19,12 @@ import os
 import time
 from contextlib import suppress
 
+from rostra.runtime.concurrency.ticks import Pace
 from rostra.runtime.observability.metrics import Histogram
 
-TICK_S = float(os.environ.get("ROSTRA_LOOP_TICK_MS") or 100) / 1000
+DEFAULT_TICK_MS = 100
+TICK_S = float(os.environ.get("ROSTRA_LOOP_TICK_MS") or DEFAULT_TICK_MS) / 1000
+IDLE_TICK_S = 0.5
 
 
 class LoopSteps:
@@ -32,6 +35,7 @@ class LoopSteps:
     def __init__(self, seen: Histogram | None = None, *, tick_s: float = TICK_S) -> None:
         self.seen = seen or Histogram()
         self._tick_s = tick_s
+        self._pace = Pace(tick_s, IDLE_TICK_S) if tick_s == DEFAULT_TICK_MS / 1000 else None
         self._handle: asyncio.TimerHandle | None = None
         self._due = 0.0
         self._used = 0.0
@@ -54,10 +58,11 @@ class LoopSteps:
             self._schedstat = -1
 
     def _arm(self) -> None:
-        self._due = time.perf_counter() + self._tick_s
+        pause_s = self._pace.next_s() if self._pace else self._tick_s
+        self._due = time.perf_counter() + pause_s
         self._used = time.thread_time()
         self._waited = self._waited_ns()
-        self._handle = self._loop.call_later(self._tick_s, self._tick)
+        self._handle = self._loop.call_later(pause_s, self._tick)
 
     def _tick(self) -> None:
         late_s = time.perf_counter() - self._due

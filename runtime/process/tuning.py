@@ -23,8 +23,11 @@ THREAD_SWITCH_INTERVAL_S = 0.0001
 #: The oldest generation whose collection scans only new objects. Python 3.14.0 to 3.14.4 have an incremental collector,
 #: in which generation 1 means a share of the old objects.
 YOUNG_GENERATION = 0 if (3, 14) <= sys.version_info < (3, 14, 5) else 1
+#: The intervals of young collections in a busy process, and in an idle one.
 YOUNG_INTERVAL_S = 0.1
+IDLE_YOUNG_INTERVAL_S = 0.25
 AGENT_YOUNG_INTERVAL_S = 0.25
+AGENT_IDLE_YOUNG_INTERVAL_S = 0.5
 MEMORY_CHECK_INTERVAL_S = 5.0
 #: With up to this many allocated blocks, a full collection takes about 0.15 s, well under an election timeout.
 QUICK_BLOCKS_MAX = 600_000
@@ -82,11 +85,17 @@ async def collect_periodically() -> None:
     """
     import asyncio  # here, because the proxy imports this module, and loads neither asyncio nor logging
 
+    from rostra.runtime.concurrency.ticks import Pace
+
     at_start = sys.getallocatedblocks()
+    pace = Pace(AGENT_YOUNG_INTERVAL_S, AGENT_IDLE_YOUNG_INTERVAL_S)
+    full_at = time.monotonic() + PERIODIC_INTERVAL_S
     while True:
-        for _ in range(max(1, round(PERIODIC_INTERVAL_S / AGENT_YOUNG_INTERVAL_S))):
-            await asyncio.sleep(AGENT_YOUNG_INTERVAL_S)
-            gc.collect(YOUNG_GENERATION)
+        await asyncio.sleep(pace.next_s())
+        gc.collect(YOUNG_GENERATION)
+        if time.monotonic() < full_at:
+            continue
+        full_at = time.monotonic() + PERIODIC_INTERVAL_S
         if sys.getallocatedblocks() - at_start <= PERIODIC_BLOCKS_MAX:
             gc.collect()
 
@@ -156,10 +165,13 @@ async def collect_young_objects() -> None:
     """
     import asyncio  # here, because the proxy imports this module, and loads neither asyncio nor logging
 
+    from rostra.runtime.concurrency.ticks import Pace
+
     gc.freeze()
     gc.unfreeze()  # moves the loaded state to the oldest generation without scanning it
+    pace = Pace(YOUNG_INTERVAL_S, IDLE_YOUNG_INTERVAL_S)
     while True:
-        await asyncio.sleep(YOUNG_INTERVAL_S)
+        await asyncio.sleep(pace.next_s())
         gc.collect(YOUNG_GENERATION)
 
 

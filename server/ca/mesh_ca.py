@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.ca import issue, rotation
@@ -211,7 +212,7 @@ class MeshCa:
         that is not valid.
         """
         while True:
-            await asyncio.sleep(LOOK_S)
+            await next_tick(LOOK_S)
             try:
                 if self._node.tables.roots.rows:
                     await self._maintain(authority_of(self._node.tables))

@@ -7,9 +7,9 @@ rollback would use. With an `AuthMethod` there is nothing to renew, because serv
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.ca.providers import call_provider
 from rostra.server.ca.seal_keys import SealKeys
@@ -31,7 +31,7 @@ async def keep_tokens(node: ServerNode, keys: SealKeys, token_dirs: Sequence[str
     due: dict[str, float] = {}  # by sealed token, so a replaced token is due at once
     alarms = RateLimited(log, BETWEEN_S_MAX)
     while True:
-        await asyncio.sleep(LOOK_S)
+        await next_tick(LOOK_S)
         if not node.is_leader or not node.tables.roots.rows:
             continue
         ca = authority_of(node.tables)

@@ -81,13 +81,14 @@ class Departures:
         self._uncounted_s = 0.0
         self._settled_restore = 0
 
-    async def run_once(self) -> None:
+    async def run_once(self) -> bool:
+        """Run a round, at most every `ROUND_S`. Return whether a round was skipped, or a client is absent."""
         node = self._node
         if node.level.in_force < RemoveMember.since or node.clock() - self._round_at < ROUND_S:
-            return
+            return True
         self._measure()
         if node.tables.migration.rows:  # hosts and tokens are shared with Consul
-            return
+            return False
         await self._settle_after_restore()
         absent: list[MemberRow] = []
         left: list[MemberRow] = []
@@ -103,6 +104,7 @@ class Departures:
             await self._count(absent)
         if forgotten := await node.read(_beyond_limits):
             await node.own_write(ForgetHolders(forgotten), hold_s=2)
+        return bool(absent)
 
     def _measure(self) -> None:
         """Add the time since the last round. A new leader first gives the agents time to reconnect."""

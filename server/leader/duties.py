@@ -3,6 +3,9 @@
 Each duty examines the state and proposes commands to Raft. It has its own supervised task, so a duty that raises or
 hangs delays no other. Only the initialization of a new cluster comes before all of them.
 
+A duty runs at most once per tick, unless `wake` is called. It returns True if it needs the next tick, because it awaits
+a deadline or input from outside the state. Otherwise it *rests* until the state changes, for at most `RESTING_TICKS`.
+
 The larger duties are in `node_health.py` and `session_expiry.py`. This module itself writes network coordinates, reaps
 tombstones and drops the chunks of abandoned snapshot restores. A follower only reports its connected agents.
 """
@@ -17,8 +20,9 @@ from functools import partial
 
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
 from rostra.runtime.concurrency.tasks import TaskExited, Tasks, Work, wait_at_most
+from rostra.runtime.concurrency.ticks import next_tick, until_tick_s
 from rostra.server.leader.failed_sessions import FailedSessions
-from rostra.server.leader.node_health import NodeHealth
+from rostra.server.leader.node_health import REPORT_EVERY_S, NodeHealth
 from rostra.server.leader.session_expiry import SessionExpiry
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.discovery.coordinate import CoordinateRow, UpdateCoordinates
@@ -29,6 +33,8 @@ from rostra.wire.errors import NoLeader, Timeout
 from rostra.wire.feature_level import FIRST_LEVEL
 
 TICK_S = 0.25
+#: The longest rest of a duty, in ticks.
+RESTING_TICKS = 8
 FOLLOWER_TICK_S = 5.0
 #: The longest pause before a failed duty is restarted.
 RESTART_MAX_S = 2.0
@@ -83,7 +89,7 @@ class LeaderDuties:
         initial_duties: Mapping[str, Work],
         duties: Mapping[str, Work],
     ) -> None:
-        """The leader calls `initialize` once per term, and each duty every `TICK_S` seconds.
+        """The leader calls `initialize` once per term, and each duty at every tick, unless it rests.
 
         In a new cluster, the writes of clients wait for `initialize` and for one round of `initial_duties`, in order.
         """
@@ -95,7 +101,7 @@ class LeaderDuties:
         self._duties: dict[str, Work] = {
             "initialization": self._prepare,
             **initial_duties,
-            "failure detection": health.check,
+            "failure detection": self._detect_failures,
             "session expiry": lambda: sessions.expire(node.clock()),
             "sessions of failed nodes": FailedSessions(node, health.silence_s).run_once,
             "session renewals": sessions.log_renewals,
@@ -107,6 +113,7 @@ class LeaderDuties:
             **duties,
         }
         self._wakes = {name: asyncio.Event() for name in self._duties}
+        self._resting: dict[str, tuple[int, int]] = {}  # duty -> the `_progress` that it has seen
         # Failure detection also registers the servers, whose first sessions need that.
         self._awaited_duties = {"initialization", *initial_duties, "failure detection"}
         self._leading = False
@@ -138,11 +145,14 @@ class LeaderDuties:
         if name not in tables.nodes.rows:
             return False
         self._coordinates[name] = coordinate._replace(node=name)
+        if "network coordinates" in self._resting:
+            self._wakes["network coordinates"].set()
         return True
 
     def start(self, tasks: Tasks) -> None:
         for name in self._duties:
             tasks.supervise(name, partial(self._repeat, name), most_s=RESTART_MAX_S)
+        tasks.supervise("wake resting duties", self._wake_on_progress, most_s=RESTART_MAX_S)
         tasks.supervise("reports to the leader", self._report_agents, most_s=RESTART_MAX_S)
         tasks.supervise("index history", self._sample_index)
 
@@ -163,10 +173,11 @@ class LeaderDuties:
         failing_since = math.inf
         while True:
             wake.clear()
+            self._resting.pop(name, None)
             began = node.clock()
             try:
                 if await self._may_run(name):
-                    if not await wait_at_most(STALLED_S, self._duties[name]()):
+                    if not await wait_at_most(STALLED_S, self._run_round(name)):
                         raise TaskExited("a round has timed out")
                     self._awaited_duties.discard(name)
                 failing_since = math.inf
@@ -174,8 +185,7 @@ class LeaderDuties:
                 failing_since = min(failing_since, began)
                 if began - failing_since > STALLED_S:
                     raise
-            pause_s = max(TICK_S / 2, began + TICK_S - node.clock()) if node.is_leader else FOLLOWER_TICK_S
-            if await wait_at_most(pause_s, wake.wait()):
+            if await wait_at_most(self._pause_s(name, node.clock() - began), wake.wait()):
                 await asyncio.sleep(len(node.tables.members.rows) * REST_S)
 
     async def _may_run(self, name: str) -> bool:
@@ -188,11 +198,41 @@ class LeaderDuties:
         await node.leader_index("default")  # raises NoLeader unless leadership is established
         return name == "initialization" or (bool(node.store.cluster_id) and not node.is_initializing)
 
-    async def _report_agents(self) -> None:
+    async def _run_round(self, name: str) -> None:
+        progress = self._progress()
+        needs_tick = await self._duties[name]()
+        if not needs_tick and self._progress() == progress:
+            self._resting[name] = progress
+
+    def _progress(self) -> tuple[int, int]:
+        """Return a value that changes with the state, and with each Raft entry, even if that changes nothing."""
+        raft = self._node.raft
+        return self._node.store.index, raft.commit_index if raft is not None else 0
+
+    def _pause_s(self, name: str, round_s: float) -> float:
+        """Return the pause after a round of a duty that took `round_s`."""
+        if not self._node.is_leader:
+            return until_tick_s(FOLLOWER_TICK_S)
+        if name in self._resting:
+            return until_tick_s(RESTING_TICKS * TICK_S)
+        return max(TICK_S / 2, until_tick_s(TICK_S, ago_s=round_s))
+
+    async def _wake_on_progress(self) -> None:
+        """Wake the resting duties at the first tick after a change. Comparing indexes cannot miss a change."""
         while True:
-            if not self._node.is_leader:
-                await self.health.report(self._node.clock())
-            await asyncio.sleep(TICK_S)
+            await next_tick(TICK_S)
+            progress = self._progress()
+            for name, seen in self._resting.items():
+                if seen != progress:
+                    self._wakes[name].set()
+
+    async def _report_agents(self) -> None:
+        node = self._node
+        while True:
+            began = node.clock()
+            if not node.is_leader:
+                await self.health.report()
+            await asyncio.sleep(max(TICK_S, until_tick_s(REPORT_EVERY_S, ago_s=node.clock() - began)))
 
     async def _sample_index(self) -> None:
         """Followers do this too. Otherwise, frequent leader changes would keep tombstones from being reaped."""
@@ -218,16 +258,22 @@ class LeaderDuties:
                 self.wake()
             node.is_initializing = False
 
+    async def _detect_failures(self) -> bool:
+        """Never rest, because a node can fall silent at any time."""
+        await self.health.check()
+        return True
+
     async def _log_checkpoint(self) -> None:
         checkpoint = self._node.store.checkpoint()
         if checkpoint is not None and checkpoint != self._logged_checkpoint:
             self._logged_checkpoint = checkpoint
             await self._node.own_write(checkpoint, hold_s=2)
 
-    async def _log_coordinates(self) -> None:
+    async def _log_coordinates(self) -> bool:
+        """Write the queued coordinates if a batch is due. Return whether any are left."""
         now = self._node.clock()
         if not self._coordinates or now - self._coordinates_at < COORDINATES_EVERY_S:
-            return
+            return bool(self._coordinates)
         told = self._coordinates
         self._coordinates_at = now
         self._coordinates = {}
@@ -237,6 +283,7 @@ class LeaderDuties:
         for at in range(0, len(news), COORDINATES_AT_ONCE):
             part = tuple((c.node, c.vec, c.error, c.adjustment, c.height) for c in news[at : at + COORDINATES_AT_ONCE])
             await self._node.own_write(UpdateCoordinates(coordinates=part), hold_s=2)
+        return bool(self._coordinates)
 
     async def _forget_deletions(self) -> None:
         """Reap the expired tombstones. The work is split into small Raft entries, so that each applies quickly."""

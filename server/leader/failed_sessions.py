@@ -44,15 +44,17 @@ class FailedSessions:
         #: When the timeout passed, by (node, modify index of its critical check).
         self._timed_out_at: dict[tuple[str, int], float] = {}
 
-    async def run_once(self) -> None:
+    async def run_once(self) -> bool:
+        """End the sessions that are due. Return whether any session can become due."""
         node = self._node
         if node.raft is None or not keeps_sessions(node):
-            return
+            return False
         if node.raft.term != self._term:
             self._term = node.raft.term
             self._leads_since = node.clock()
         timed_out_at: dict[tuple[str, int], float] = {}
-        async for names in in_slices(await node.read(lambda tables: list(tables.sessions_on)), SLICE, ESSENTIAL):
+        with_sessions = await node.read(lambda tables: list(tables.sessions_on))
+        async for names in in_slices(with_sessions, SLICE, ESSENTIAL):
             for failure in await node.read(partial(self._timed_out, names)):
                 timed_out_at[failure] = self._timed_out_at.get(failure, node.clock())
         self._timed_out_at = timed_out_at
@@ -62,6 +64,7 @@ class FailedSessions:
                 continue
             if await node.own_write(EndFailedSessions(name, index, ids), hold_s=2):
                 log.info("invalidated the sessions of a failed node", node=name, sessions=len(ids))
+        return bool(with_sessions)
 
     def _timed_out(self, names: list[str], tables: Tables) -> list[tuple[str, int]]:
         led_s = self._node.clock() - self._leads_since

@@ -8,10 +8,10 @@ it first saw each loss, so a change of leader does not delay the expiry.
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from contextlib import suppress
 
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.discovery.health_guard import AgeLosses
@@ -58,7 +58,7 @@ async def keep_guard(node: ServerNode) -> None:
     ages = Ages()
     told = RateLimited(log, TELL_EVERY_S)
     while True:
-        await asyncio.sleep(LOOK_EVERY_S)
+        await next_tick(LOOK_EVERY_S)
         due = await node.read(lambda tables: ages.due(tables, node.clock()), once=True)
         if not node.is_leader:
             continue

@@ -101,7 +101,6 @@ class NodeHealth:
         self._postponed = RateLimited(log, 60.0)
         self._parting: dict[str, float] = {}  # key of a leaving node -> until when it is ignored
         self._replaced = (0, math.inf)  # the index of the last restore; when its grace period ends
-        self._last_report = 0.0
         self._changing = asyncio.Lock()  # keeps a duty's write about a member from following its leave
         self._unused_since: dict[str, float] = {}  # by the hash of the key
         self._refused = RateLimited(log, 60.0)
@@ -217,10 +216,8 @@ class NodeHealth:
         else:
             await self._node.own_write(ForgetNode(name=member.name), hold_s=2)
 
-    async def report(self, now: float) -> None:
-        if now - self._last_report < REPORT_EVERY_S:
-            return
-        self._last_report = now
+    async def report(self) -> None:
+        """Send the leader this follower's connected agents. Call this every `REPORT_EVERY_S`."""
         peer = self._node.forwarder.route()
         if peer is None or not peer.open:
             return

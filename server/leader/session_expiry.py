@@ -73,18 +73,20 @@ class SessionExpiry:
         closed_ms = round((node.lock_delays[key] - now) * 1000) if node.is_lock_delayed(key) else 0
         return cast(LockState, {**about, "ends_in_ms": ends_in_ms, "closed_ms": closed_ms})
 
-    async def log_renewals(self) -> None:
-        """Write the session renewals since the previous call to the Raft log."""
+    async def log_renewals(self) -> bool:
+        """Write the session renewals since the previous call to the Raft log. Return whether more can arrive."""
         if self._renewed:
             ids = tuple(self._renewed)
             self._renewed = {}
             await self._node.own_write(RenewSessions(ids=ids), hold_s=2)
+        return bool(self._node.store.tables.sessions.rows)
 
-    async def expire(self, now: float) -> None:
+    async def expire(self, now: float) -> bool:
+        """Expire the sessions that are due. Return whether any session can become due."""
         node = self._node
         expired = list[SessionRow]()
         if phase_of(node.store.tables).is_consul_home:  # the renewals go there
-            return
+            return False
         # An expiry must not queue behind a large command, during which its session can still be renewed.
         sessions = await node.read(lambda tables: list(tables.sessions.rows.values()), once=True)
         async for rows in in_slices(sessions, SLICE, ESSENTIAL):
@@ -102,6 +104,7 @@ class SessionExpiry:
             index = self._node.store.session_seen(row.id)
             if index is not None:
                 await self._node.own_write(ExpireSession(id=row.id, seen_index=index), hold_s=2)
+        return bool(sessions)
 
     def _past_failure_timeout(self, sessions: list[SessionRow], now: float, tables: Tables) -> list[SessionRow]:
         seen = self._node.session_seen

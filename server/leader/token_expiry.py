@@ -6,12 +6,12 @@ works again after a wrong clock is corrected.
 
 from __future__ import annotations
 
-import asyncio
 import math
 from itertools import islice
 
 from rostra.runtime.clocks.trusted_clock import is_in_future
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.access.acl import DeleteTokens, last_expiry_ms
 from rostra.server.state.federation.primary_owned import is_own_token
@@ -33,7 +33,7 @@ async def end_expired_watches(node: ServerNode) -> None:
             node.tokens.cache.drop_expired(expired_ms)
             node.watches.permissions_changed()
         checked_ms = expired_ms
-        await asyncio.sleep(WATCHES_S)
+        await next_tick(WATCHES_S)
 
 
 class TokenExpiry:

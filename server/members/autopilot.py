@@ -8,11 +8,11 @@ quorum, or if a new server needs the dead voter's name. So a server that merely 
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.members.roster import Roster, Waiting, address_of, majority
 from rostra.server.node.server_node import ServerNode
@@ -231,7 +231,7 @@ class Autopilot:
                 await self.tick()
             except (NoLeader, Timeout):
                 pass  # leadership was lost, or a change is not committed yet
-            await asyncio.sleep(TICK_S)
+            await next_tick(TICK_S)
 
     async def tick(self) -> None:
         raft = self._node.raft

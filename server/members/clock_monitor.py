@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rostra.runtime.clocks.trusted_clock import JUMP_S, Reading, agree
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
 from rostra.runtime.storage.damaged_files import read_expendable
@@ -94,7 +95,7 @@ class ClockMonitor:
             reading = self._clock.read()
             self._report(reading)
             await self._transfer_if_outvoted(raft, reading)
-            await asyncio.sleep(FIRST_POLL_S if self._clock.awaits_comparison else POLL_S)
+            await next_tick(FIRST_POLL_S if self._clock.awaits_comparison else POLL_S)
 
     async def keep_saving(self) -> None:
         """Store the trusted time, so that the next process notices if it starts with a wrong clock."""

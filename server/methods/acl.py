@@ -89,14 +89,15 @@ class Acls:
             handle(ACL_WHO_CAN, self.who_can, acl_read),
         )
 
-    async def care(self) -> None:
-        """Initialize ACLs, create the management token, and delete expired tokens. The leader calls this
-        periodically.
+    async def care(self) -> bool:
+        """Initialize ACLs, create the management token, and delete expired tokens. This is a duty of the leader.
+
+        Return whether any token has an expiration time.
         """
         node = self._node
         tables = self._node.store.tables
         if node.level.in_force < BeginAcls.since:
-            return
+            return False
         state = tables.acl.get("")
         if state is None:
             await node.own_write(BeginAcls(secrets.token_hex(32)), hold_s=2)
@@ -118,6 +119,7 @@ class Acls:
             await node.own_write(command, hold_s=2)
             log.info("created the token of acl.tokens.initial_management", accessor=accessor)
         await self._expiry.run_once()
+        return bool(node.tables.ends)
 
     def _configured_hash(self) -> str:
         """Return the hash of `acl.tokens.initial_management`, or "" if that setting does not apply.

@@ -16,6 +16,7 @@ import secrets
 from contextlib import suppress
 
 from rostra.runtime.concurrency.slices import each_in_slices
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.runtime.tls.secret import Secret
 from rostra.server.ca.seal_keys import SealKeys
@@ -78,7 +79,7 @@ class TokenSecrets:
         cancelled.
         """
         while True:
-            await asyncio.sleep(LOOK_S)
+            await next_tick(LOOK_S)
             await self.settle()
 
     async def settle(self) -> None:

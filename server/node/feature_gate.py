@@ -119,16 +119,17 @@ class ClusterLevel:
                 found.append(Announced(member.name, "", 0))
         return sorted(found)
 
-    async def raise_it(self) -> None:
+    async def raise_it(self) -> bool:
         """Raise the cluster's feature level to the highest that all servers allow.
 
-        Runs on the leader. Raises RostraError if the write fails.
+        Runs on the leader. Return whether a server still allows a higher level. Raises RostraError if the write fails.
         """
         common = self._common()
         before = self.in_force
         if common > before and common >= RaiseLevel.since:
             await self._node.own_write(RaiseLevel(level=common), hold_s=2)
             log.info("feature level raised", now=common, before=before)
+        return any(server.allowed > self.in_force for server in self.announced())
 
     def reaches(self, level: int) -> bool:
         """Return whether the cluster has this feature level, or is about to be raised to it."""

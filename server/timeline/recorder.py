@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import wait_at_most
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.server.node.server_node import ServerNode
 from rostra.server.timeline.archive import BATCH_ROWS, Archive, is_host_error, row_of
@@ -82,7 +83,7 @@ class Recorder:
 
     async def keep_writing(self) -> None:
         for number in itertools.count():
-            await asyncio.sleep(WRITE_EVERY_S)
+            await next_tick(WRITE_EVERY_S)
             with suppress(Internal):
                 await self._write_pending()
                 if number % _WRITES_PER_PRUNING == 0:

@@ -255,8 +255,9 @@ async def test_leaving_node_is_not_marked_alive_while_it_stops(tmp_path: Path, m
         assert status(server, "c1") == ("left", "")
         seen = []
 
-        async def note_round() -> None:
+        async def note_round() -> bool:
             seen.append(status(server, "c1"))
+            return True
 
         leader._duties["history pruning"] = note_round
         await eventually(lambda: len(seen) > 10)
@@ -338,8 +339,9 @@ async def test_a_quiet_cluster_writes_nothing(tmp_path: Path) -> None:
         await eventually(lambda: status(server, "WEB1")[1] == "passing")
         rounds_at: Counter[int] = Counter()
 
-        async def count_round() -> None:
+        async def count_round() -> bool:
             rounds_at[node.store.index] += 1
+            return True
 
         # A new cluster has some things to write, in no set order. A duty that writes what stands never lets it rest.
         leader._duties["history pruning"] = count_round

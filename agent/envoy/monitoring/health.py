@@ -33,6 +33,7 @@ from rostra.mesh.proxy_limits import CANCELLATIONS
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import wait_at_most
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import log as _log
 from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.server.state.engine.rows import ServiceRow
@@ -200,7 +201,7 @@ async def report_problems(envoys: Envoys, report: LeaderReport) -> None:
     """
     seen: dict[str, dict[str, int]] = {}
     while True:
-        await asyncio.sleep(LOOK_S)
+        await next_tick(LOOK_S)
         before, seen = seen, {}
         rows = []
         has_envoy = envoys.is_needed.is_set()

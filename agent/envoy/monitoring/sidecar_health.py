@@ -6,7 +6,6 @@ the connection to the servers are not inputs here. `extension_health.py` finds t
 
 from __future__ import annotations
 
-import asyncio
 import re
 from contextlib import suppress
 from typing import NamedTuple
@@ -17,6 +16,7 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.monitoring.extension_health import ExtensionHealth
 from rostra.agent.proxycfg.placement import PUBLIC, Step
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, Compiled, Key
+from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import log as _log
 from rostra.wire.errors import Timeout
 
@@ -47,7 +47,7 @@ async def report_refusing_sidecars(envoys: Envoys) -> None:
     extensions = ExtensionHealth(envoys)
     polls: dict[str, int] = {}
     while True:
-        await asyncio.sleep(POLL_S)
+        await next_tick(POLL_S)
         undecided = _awaiting_envoy(envoys)
         failures = await extensions.poll()
         envoys.extension_problems = {key: [one.message for one in found] for key, found in failures.items()}
