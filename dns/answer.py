@@ -8,9 +8,10 @@ answer, with an SOA in the Authority section for negative caching. This module d
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
+
+from msgspec import Struct, field
 
 from rostra.dns.message import (
     NAME_BYTES_MAX,
@@ -48,8 +49,7 @@ RECORDS_MAX = 4096
 TruncationFlag = Literal["size", "always", "never"]
 
 
-@dataclass(frozen=True, slots=True)
-class DnsConfig:
+class DnsConfig(Struct, frozen=True):
     """The DNS server's settings. `truncation_flag` decides when a UDP reply has the TC bit:
 
     - "size": if records were left out because they do not fit.

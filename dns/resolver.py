@@ -17,9 +17,10 @@ import time
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import accumulate, count, cycle, islice
 from typing import NamedTuple, cast
+
+from msgspec import Struct, field
 
 from rostra.dns.alias import AliasChain, Ask, Known, Step, follow, place, spell_out
 from rostra.dns.answer import (
@@ -153,8 +154,7 @@ class Explain(NamedTuple):
     name: bytes
 
 
-@dataclass(slots=True, eq=False)
-class _Watched:
+class _Watched(Struct, eq=False):
     """A watched set of catalog data, and the keys of the cached answers to invalidate when that data changes."""
 
     view: LiveRows

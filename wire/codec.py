@@ -1,4 +1,4 @@
-"""Encode a command or query (a dataclass with a `kind`) as (kind, {field: value}), and decode it with type checks.
+"""Encode a command or query (a `Struct` with a `kind`) as (kind, {field: value}), and decode it with type checks.
 
 Fields that hold their default are omitted, so an older peer never sees a new field until that field is used. A default
 can therefore never change. A receiver ignores an unknown field of a query, and responds as it did before the field
@@ -9,12 +9,13 @@ Raft log entry.
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import types
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
+
+from msgspec import NODEFAULT, structs
 
 from rostra.wire.errors import BadRequest
 from rostra.wire.reasons import Reason
@@ -147,17 +148,20 @@ def type_check(*hints: object) -> Check:
 
 
 class _Spec:
-    def __init__(self, kind: str, cls: type) -> None:
+    def __init__(self, kind: str, cls: Any) -> None:
         self.kind = kind
         self.cls = cls
         self.is_strict = hasattr(cls, "apply")  # a command
-        self.required = frozenset(_encoding(cls)[0])
+
+    @functools.cached_property
+    def required(self) -> frozenset[str]:
+        return frozenset(_encoding(self.cls)[0])
 
     @functools.cached_property
     def shapes(self) -> dict[str, Shape]:
         """The type check of each field. They are built on first use, which shortens the start."""
         hints = typing.get_type_hints(self.cls)
-        return {f.name: _shape(hints[f.name]) for f in dataclasses.fields(self.cls)}
+        return {name: _shape(hints[name]) for name in self.cls.__struct_fields__}
 
     def decode(self, fields: object) -> object:
         """Build the value from a map of its fields. Raises BadRequest naming the invalid field, or Unknown."""
@@ -179,10 +183,10 @@ _spec_of = functools.cache(_Spec)  # most commands are in several vocabularies
 
 
 @functools.cache
-def _encoding(cls: type) -> tuple[tuple[str, ...], tuple[tuple[str, object], ...]]:
-    fields = dataclasses.fields(cls)
-    required = tuple(f.name for f in fields if _default(f) is dataclasses.MISSING)
-    return required, tuple((f.name, _default(f)) for f in fields if f.name not in required)
+def _encoding(cls: Any) -> tuple[tuple[str, ...], tuple[tuple[str, object], ...]]:
+    fields = structs.fields(cls)
+    required = tuple(f.name for f in fields if f.required)
+    return required, tuple((f.name, _default(f)) for f in fields if not f.required)
 
 
 @functools.cache
@@ -191,8 +195,8 @@ def _row_shapes(row_type: type) -> dict[str, Shape]:
     return {name: _shape(hints[name]) for name in row_type._fields}  # type: ignore[attr-defined]
 
 
-def _default(field: dataclasses.Field[object]) -> object:
-    if field.default_factory is not dataclasses.MISSING:
+def _default(field: structs.FieldInfo) -> object:
+    if field.default_factory is not NODEFAULT:
         return field.default_factory()
     return field.default
 

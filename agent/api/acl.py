@@ -14,10 +14,11 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 from functools import wraps
 from hashlib import blake2b
+
+from msgspec.structs import replace
 
 from rostra.acl.rules import RESOURCES, BadRule, read_rules
 from rostra.acl.templates import DESCRIPTIONS, IDENTITIES, NAMELESS, TEMPLATES, problem, rules_of

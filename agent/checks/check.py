@@ -6,8 +6,9 @@ This module does no I/O. `agent/registration/check_runner.py` passes in the resu
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from rostra.agent.checks.spec import CheckSpec
 from rostra.server.state.engine.rows import CheckRow, is_maintenance
@@ -26,8 +27,7 @@ class Result(NamedTuple):
     output: str
 
 
-@dataclass(slots=True)
-class Thresholds:
+class Thresholds(Struct):
     """Counts consecutive results, so that a status changes only after enough successes or failures."""
 
     success_before_passing: int = 0

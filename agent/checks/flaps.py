@@ -10,7 +10,8 @@ This module does no I/O. `agent/registration/check_runner.py` passes in the resu
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.agent.checks.check import CRITICAL, PASSING, WARNING
 
@@ -21,8 +22,7 @@ SCORE_MAX = 6.0
 _RANKS = {PASSING: 0, WARNING: 1, CRITICAL: 2}
 
 
-@dataclass(slots=True)
-class Flaps:
+class Flaps(Struct):
     """The flap damping state of one check. Times are monotonic seconds."""
 
     status: str = CRITICAL  # of the latest result

@@ -8,7 +8,8 @@ of an unknown type, which a newer version may have stored, is never run.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.agent.checks import docker, http, http2, os_service, script, tcp, udp
 from rostra.agent.checks.check import Result
@@ -20,8 +21,7 @@ from rostra.wire.errors import BadRequest
 Probe = Callable[[CheckSpec, Targets], Awaitable[Result]]
 
 
-@dataclass(frozen=True, slots=True)
-class Kind:
+class Kind(Struct, frozen=True):
     """One check type.
 
     `probe` runs once per interval. TTL and alias checks have no probe: their results come from updates or other checks.

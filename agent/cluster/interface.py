@@ -7,8 +7,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar
+
+from msgspec import Struct
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import Permission
@@ -35,8 +36,7 @@ class Read(NamedTuple):
     wants_rules: bool = False
 
 
-@dataclass(slots=True)
-class ReadAnswer(Generic[R]):
+class ReadAnswer(Struct, Generic[R]):
     """The result of running a query once. `rows` come in any order.
 
     `watch_keys` are 64-bit hashes that identify the data that the query read. `hides` is true if ACLs hid some rows.
@@ -59,8 +59,7 @@ class ReadAnswer(Generic[R]):
 Fetched = ReadAnswer[Any] | RostraError | None
 
 
-@dataclass(frozen=True, slots=True)
-class Barrier:
+class Barrier(Struct, frozen=True):
     """A server's reply to a read barrier: the index that a following read must reflect, and the leader status.
 
     `age_s` is set if the read returned the last known result of an unreachable datacenter, or the agent's own
@@ -74,8 +73,7 @@ class Barrier:
     is_behind: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Delta(Generic[R]):
+class Delta(Struct, Generic[R], frozen=True):
     """One message of a watch: the rows that changed, in any order, and the keys of the removed rows.
 
     - `full` marks the first message of a complete result, which replaces all rows.

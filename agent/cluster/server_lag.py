@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.agent.cluster.contact import CURRENT_S
 from rostra.runtime.caches.limited_map import LimitedMap
@@ -21,8 +22,7 @@ REFUSALS_MAX = 4096
 BEHIND = "No cluster leader: the connected server has older data than this agent has seen; start the other servers"
 
 
-@dataclass(slots=True, eq=False)
-class Freshness:
+class Freshness(Struct, eq=False):
     """The age of the state behind one connection. The watches that got their rows over that connection share it."""
 
     current_at: float  # when it was last known to be the leader's state, in monotonic seconds

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from rostra.runtime.observability.tracebacks import describe
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeout
@@ -11,8 +11,7 @@ from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeou
 FAILURES_MAX = 8
 
 
-@dataclass(slots=True)
-class WatchFailures:
+class WatchFailures(Struct):
     """The failures of a watch since its last result. `reason` is "" unless the watch is broken."""
 
     count: int = 0

@@ -10,7 +10,8 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from rostra.mesh import flows
 from rostra.mesh.flows import HOUR, MINUTE, OTHERS, SOURCE, Flow, Tallies, Tally, joined
@@ -28,8 +29,7 @@ _BOUNDS_S = tuple(bound / 1e6 for bound in flows.BOUNDS_US[:-1])
 Pair = tuple[str, str, str]
 
 
-@dataclass(slots=True)
-class _Queue:
+class _Queue(Struct):
     """Pairs with the time of their last use, oldest first. At the limit, `evict_s` applies instead of `expire_s`."""
 
     evict_s: float

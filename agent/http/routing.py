@@ -12,11 +12,13 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import unquote, unquote_plus
 
 import orjson
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.agent.http.large_json import is_large
@@ -52,8 +54,7 @@ BODY_BYTES_MAX = 512 * 1024
 Handler = Callable[["Request", "Agent"], Awaitable["Response"]]
 
 
-@dataclass(frozen=True, slots=True)
-class Route:
+class Route(Struct, frozen=True):
     """One HTTP endpoint. `path` has literal segments and `{placeholders}`.
 
     - `may(can, request, agent)`: the ACL check; see permissions.py.
@@ -326,8 +327,7 @@ class Request:
         return value or {}
 
 
-@dataclass(slots=True)
-class Match:
+class Match(Struct):
     """The routes that match a path, keyed by HTTP method.
 
     If the path would match only with a trailing slash, `routes` is empty and `redirect` is set.

@@ -5,8 +5,9 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+from msgspec import Struct
 
 from rostra.acl.refusal import refusal
 from rostra.agent.cluster.caching.entries import Entry, query_bytes
@@ -54,8 +55,7 @@ def unavailable(reason: str) -> NoLeader:
     return NoLeader(f"No cluster leader: {reason}")
 
 
-@dataclass(slots=True, eq=False)
-class Answer:
+class Answer(Struct, eq=False):
     """The rows that a token gets, and the record that they are based on."""
 
     rows: RowSet[Any]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
-
 from rostra.agent.cluster.contact import Phase
 from rostra.agent.offline.outage import AgeLimit, Outage
 from rostra.agent.offline.record import Record, RecordKey, hash_token
@@ -15,7 +13,7 @@ from rostra.runtime.tls.validity import validity_of
 LEAF_KIND = "leaf"
 #: How long a record is kept after the last proxy has stopped using it, unless the agent is offline.
 UNUSED_KEPT_S = 600.0
-_FIELDS = [field.name for field in fields(Leaf) if field.name != "validity"]
+_FIELDS = [name for name in Leaf.__struct_fields__ if name != "validity"]
 
 
 def _key(service: str, token: str) -> RecordKey:

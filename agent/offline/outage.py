@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from rostra.agent.cluster.contact import Phase
 from rostra.agent.offline.record import Record
@@ -17,8 +18,7 @@ RETURN_REMEDY = "Bring the servers back. If this host's clock is wrong, correct 
 IN_USE_S = 1200.0
 
 
-@dataclass(slots=True)
-class Outage:
+class Outage(Struct):
     """Facts that the stored state's parts share. `OfflineState.poll` updates them with the results in use."""
 
     #: The latest `Contact.phase`. It stops at `CUT_OFF` if the agent stores nothing, or has never been in a cluster.

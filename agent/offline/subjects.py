@@ -7,8 +7,9 @@ answers narrower queries, such as one key of that tree.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import get_args
+
+from msgspec.structs import replace
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.policy_authorizer import PolicyAuthorizer

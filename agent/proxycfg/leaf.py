@@ -26,6 +26,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+from msgspec import Struct
+
 from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.access.token_watches import TokenState, TokenWatches
@@ -64,8 +66,7 @@ _ALWAYS = Validity(-math.inf, math.inf)
 log = _log.get("agent.leaf")
 
 
-@dataclass(frozen=True, slots=True)
-class Leaf:
+class Leaf(Struct, frozen=True):
     """A leaf certificate chain with its private key.
 
     `index`, the index for blocking queries, is the time of signing in milliseconds. Signing writes nothing to the Raft

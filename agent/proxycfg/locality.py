@@ -8,7 +8,8 @@ Otherwise it is merged with the next priority.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.agent.cluster.interface import Row
 from rostra.agent.proxycfg.subsets import Subset
@@ -28,8 +29,7 @@ _PLACES = ("region", "zone")
 Placed = tuple[int, Endpoint | None]
 
 
-@dataclass(frozen=True, slots=True)
-class Located:
+class Located(Struct, frozen=True):
     """A callable that converts an instance's row to its distance from the caller and its endpoint.
 
     It returns None for an instance outside `subset`. `here` holds the caller's region and zone, if they are set.

@@ -7,8 +7,10 @@ that is no longer needed. Only a catalog row makes it so: a deregistered instanc
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import Enum, auto
+
+from msgspec import Struct
 
 from rostra.agent.cluster.interface import Row
 from rostra.agent.proxycfg.subsets import Subset, address_of
@@ -28,8 +30,7 @@ class Standing(Enum):
     STALE = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class StandingIn:
+class StandingIn(Struct, frozen=True):
     """A callable that converts an instance's row to its address and its standing in a subset."""
 
     subset: Subset

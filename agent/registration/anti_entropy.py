@@ -29,6 +29,8 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from msgspec import structs
+
 from rostra.agent.checks.check import CRITICAL, PASSING
 from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.interface import Key, Row, Servers
@@ -951,7 +953,7 @@ class AntiEntropy:
             if not isinstance(command, Register) or not command.service or "locality" not in command.service:
                 raise
             service = {name: value for name, value in command.service.items() if name != "locality"}
-            await self.servers.write(replace(command, service=service), caller=caller)
+            await self.servers.write(structs.replace(command, service=service), caller=caller)
             self._omits_locality = True
 
     def _token_for(self, service: LocalService | None) -> str:

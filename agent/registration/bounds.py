@@ -32,7 +32,7 @@ CHECK_BYTES_MAX = RPC_FRAME_BYTES_MAX // 4
 SERVERS_SERVICE = "consul"
 #: Put before the reserved ID of a check that an earlier release accepted.
 RENAMED = "renamed:"
-_SERVICE_ITEMS_MAX = ITEMS_MAX - CHECKS_AT_ONCE * len(CheckRow._fields) - len(Register.__slots__)
+_SERVICE_ITEMS_MAX = ITEMS_MAX - CHECKS_AT_ONCE * len(CheckRow._fields) - len(Register.__struct_fields__)
 
 
 def service_fields(row: ServiceRow) -> dict[str, object]:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+
+from msgspec import Struct, field
 
 from rostra.agent.checks.check import CRITICAL, PASSING, Thresholds
 from rostra.agent.checks.flaps import Flaps
@@ -27,8 +29,7 @@ class LocalService:
     saved_checks: frozenset[str] = frozenset()  # IDs of the checks in this service's file; others have their own file
 
 
-@dataclass(slots=True, eq=False)
-class LocalCheck:
+class LocalCheck(Struct, eq=False):
     """A registered check and its timers.
 
     `spec` is None for a check that only displays a state and is never run: maintenance mode, or a proxy's problem.
@@ -118,8 +119,7 @@ class LocalCheck:
         return kept
 
 
-@dataclass(slots=True)
-class Change:
+class Change(Struct):
     """The IDs of the services and checks that one change to the registry added, replaced or removed.
 
     `proxies` has the IDs of the proxies whose configuration the change may affect.

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import uuid
 from contextlib import suppress
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.acl.templates import NAME
 from rostra.agent.cluster.interface import Servers
@@ -28,8 +29,7 @@ from rostra.wire.errors import BadRequest, Denied, NotFound
 from rostra.wire.methods.acl import ACL_EXPLAIN, ACL_TOKEN, Permission
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceToken:
+class ServiceToken(Struct, frozen=True):
     """The ACL token that one service instance should have. `names` are the names of the token's service identities."""
 
     accessor: str

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from dataclasses import replace
 from functools import lru_cache
 from typing import Any
+
+from msgspec.structs import replace
 
 from rostra.agent.cluster.caching.row_set import Rendering
 from rostra.agent.cluster.interface import Key, Row

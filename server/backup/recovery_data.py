@@ -13,10 +13,10 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import msgpack
+from msgspec import Struct, field
 
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.server.state.engine.snapshot import CHUNK_BYTES, Dump, Loader
@@ -33,8 +33,7 @@ RECOVERY = "recovery"
 _LEFT_OUT = ("join_tokens", "link_tokens", "replaced")
 
 
-@dataclass(slots=True)
-class RecoveryData:
+class RecoveryData(Struct):
     """Encrypted recovery data as read from a dump. `offset` is the number of bytes that precede it there."""
 
     key_id: str

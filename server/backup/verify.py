@@ -7,9 +7,10 @@ restorable.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
+
+from msgspec import Struct
 
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.storage.files import atomic_file
@@ -33,8 +34,7 @@ _INDEXES = frozenset(("create_index", "modify_index"))
 NAMES_MAX = 10
 
 
-@dataclass(frozen=True, slots=True)
-class Saved:
+class Saved(Struct, frozen=True):
     """A snapshot that has passed a trial restore."""
 
     origin: Origin
@@ -63,8 +63,7 @@ class Saved:
         ]
 
 
-@dataclass(frozen=True, slots=True)
-class Change:
+class Change(Struct, frozen=True):
     """The names of the rows that a restore adds, removes and changes in one table."""
 
     kind: str

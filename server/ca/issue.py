@@ -12,7 +12,6 @@ import functools
 import hashlib
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Any
 
@@ -21,6 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from msgspec import Struct
 
 from rostra.acl import identity as spiffe
 from rostra.runtime.clocks.trusted_clock import is_in_future
@@ -43,8 +43,7 @@ _COMMON_NAME_CHARS_MAX = 64  # RFC 5280, ub-common-name
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?")
 
 
-@dataclass(frozen=True, slots=True)
-class LeafCertificate:
+class LeafCertificate(Struct, frozen=True):
     cert_pem: str
     serial_hex: str  # as Consul shows it: "08", "01:0a"
     valid_after_ms: int

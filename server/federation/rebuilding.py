@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field, replace
 from functools import partial
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from rostra.runtime.tls.link_ca import issue_link_certificate, link_context, server_name
 from rostra.server.federation.link.channel import RESPONSE_BYTES_MAX
@@ -42,8 +44,7 @@ from rostra.wire.values.address import host_port
 Dial = Callable[[Tables, FrameConnection, LinkRow, str, int], Awaitable[object]]
 
 
-@dataclass(slots=True)
-class Findings:
+class Findings(Struct):
     """The result of `reconcile`."""
 
     primary: str = ""  # the site whose current data has replaced the snapshot's copy

@@ -18,9 +18,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from itertools import islice
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from rostra.runtime.concurrency.token_bucket import TokenBucket
 from rostra.server.state.engine.rows import MemberRow
@@ -101,8 +102,7 @@ class Plan(NamedTuple):
     too_many: int
 
 
-@dataclass(slots=True)
-class _Suspect:
+class _Suspect(Struct):
     member: MemberRow
     since: float
     rounds: int = 0

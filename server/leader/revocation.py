@@ -9,8 +9,9 @@ Each step is idempotent, and the rows that name the node are removed last. So a 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from functools import partial
+
+from msgspec import Struct
 
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.runtime.observability.log import get
@@ -40,8 +41,7 @@ USERS_MAX = 16
 DESCRIPTION_CHARS_MAX = 256
 
 
-@dataclass(frozen=True, slots=True)
-class _Target:
+class _Target(Struct, frozen=True):
     """The keys to revoke, and their rows under all names. Names in sets and as keys are in lower case."""
 
     keys: set[str]
@@ -56,8 +56,7 @@ class _Target:
     held: set[str]  # the hashes of the tokens that `holders` have
 
 
-@dataclass(slots=True)
-class _Finding:
+class _Finding(Struct):
     """A token that concerns the revoked node. `reason` says why it stays valid; without one, it must end."""
 
     token: TokenRow

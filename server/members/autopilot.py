@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability.log import RateLimited, get
@@ -31,8 +32,7 @@ HEARTBEATS_MISSED = 4
 LAG_S_MAX = 3.0
 
 
-@dataclass(frozen=True, slots=True)
-class Observation:
+class Observation(Struct, frozen=True):
     """The leader's current observations of one server."""
 
     member: Member
@@ -46,8 +46,7 @@ class Observation:
     lag_s: float  # the age of the oldest entry that it lacks
 
 
-@dataclass(frozen=True, slots=True)
-class Health:
+class Health(Struct, frozen=True):
     """A server's health and when it last changed. Times are on the leader's monotonic clock."""
 
     seen: Observation
@@ -57,8 +56,7 @@ class Health:
     reason: str = ""  # why it is not healthy
 
 
-@dataclass(frozen=True, slots=True)
-class Step:
+class Step(Struct, frozen=True):
     what: str  # promote | remove | admit
     node_id: str
     name: str

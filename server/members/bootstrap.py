@@ -23,8 +23,10 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.observability import log as _log
@@ -64,8 +66,7 @@ LONGER_MAX = 3
 Ask = Callable[[str, str, dict[str, object]], Awaitable[tuple[dict[str, object], str]]]
 
 
-@dataclass(slots=True)
-class _CallState:
+class _CallState(Struct):
     """The state of the calls of one kind to one address."""
 
     due: float = 0.0

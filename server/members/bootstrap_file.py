@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from msgspec import Struct
+
 from rostra.server.raft.configuration import LEARNER, MEMBERS_MAX, REPLICA, VOTER, Member, Members
 from rostra.wire.errors import BadRequest, Conflict, TooLarge
 from rostra.wire.values.address import host_port
@@ -35,8 +37,7 @@ class ServerInfo:
         return host_port(self.address, self.rpc_port)
 
 
-@dataclass(frozen=True, slots=True)
-class Membership:
+class Membership(Struct, frozen=True):
     """The initial member list that this server stores for its cluster, sorted by node id.
 
     The list dates from the bootstrap, or from this server's admission if it joined later. In a bootstrap, the first
@@ -55,8 +56,7 @@ class Membership:
         return tuple(Member(m.node_id, m.address, m.rpc_port, m.key_hash, m.name, m.suffrage) for m in self.members)
 
 
-@dataclass(frozen=True, slots=True)
-class Stored:
+class Stored(Struct, frozen=True):
     """A server's durable bootstrap state. It is written to disk before any response that depends on it is sent."""
 
     prepared: Membership | None = None

@@ -6,7 +6,9 @@ This module does no I/O. `bootstrap.py` explains the rules, and owns the file, t
 import math
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.server.members.bootstrap_file import (
@@ -51,8 +53,7 @@ JOIN_AT_ONCE = 8
 LISTEN_S = 8.0
 
 
-@dataclass(slots=True)
-class Peer:
+class Peer(Struct):
     """Another server's latest description of itself, indexed by its TLS-verified key hash."""
 
     info: ServerInfo
@@ -70,22 +71,19 @@ class Peer:
     address: str = ""  # where we reached it
 
 
-@dataclass(frozen=True, slots=True)
-class Call:
+class Call(Struct, frozen=True):
     address: str
     kind: str
     args: dict[str, object]
 
 
-@dataclass(frozen=True, slots=True)
-class Remark:
+class Remark(Struct, frozen=True):
     level: str
     event: str
     fields: dict[str, object]
 
 
-@dataclass(frozen=True, slots=True)
-class BootstrapPlan:
+class BootstrapPlan(Struct, frozen=True):
     """The next steps of a bootstrap.
 
     If `stored` differs from the content of the bootstrap file, the caller must first write `stored` to the file and

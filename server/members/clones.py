@@ -14,7 +14,8 @@ import random
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.observability import conditions
@@ -52,8 +53,7 @@ RECHECK_S = (1.0, 3.0)
 CLONES_MAX = 1024
 
 
-@dataclass(slots=True)
-class _Clone:
+class _Clone(Struct):
     """A refused process, and the times of the first and the latest evidence against it."""
 
     instance: Instance

@@ -15,9 +15,11 @@ import json
 import threading
 import uuid
 from collections.abc import Callable
-from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rostra.runtime.storage import damaged_files
 from rostra.runtime.storage.data_directory import UnusableData
@@ -33,8 +35,7 @@ FILE_NAME = "lived.json"
 FORMAT = 1
 
 
-@dataclass(frozen=True, slots=True)
-class IncarnationRecord:
+class IncarnationRecord(Struct, frozen=True):
     """The content of `lived.json`: a server's identity, its recent process starts, and its durable journal position."""
 
     cluster_id: str

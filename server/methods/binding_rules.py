@@ -7,8 +7,9 @@ a claim. It is skipped only if that gives the token no permission which the rule
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from functools import partial
+
+from msgspec import Struct
 
 from rostra.acl.auth_method import BadMethod, MappedClaims, bound_name, is_name
 from rostra.acl.policy_authorizer import PolicyAuthorizer
@@ -27,8 +28,7 @@ from rostra.wire.errors import Denied, RostraError
 SELECTED = Fields(value=ByName(Kind.TEXT), list=ByName(Kind.TEXTS))
 
 
-@dataclass(frozen=True, slots=True)
-class BindingRules:
+class BindingRules(Struct, frozen=True):
     """The rules of `method`, applied to a user's `claims`. `variables` has the values that bind names may use."""
 
     node: ServerNode

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
 from functools import partial
 from typing import TypeVar
+
+from msgspec.structs import asdict
 
 from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
 from rostra.server.node.home import check_home

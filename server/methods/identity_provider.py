@@ -13,9 +13,11 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any, NamedTuple
 from urllib.parse import quote_plus, urlencode
+
+from msgspec import Struct, field
 
 from rostra.acl.auth_method import ALGORITHMS, BadMethod, LoginRejected, Settings, check_claims
 from rostra.acl.claims import signing_keys
@@ -55,8 +57,7 @@ class User(NamedTuple):
     userinfo_error: str = ""
 
 
-@dataclass(slots=True)
-class _Cached:
+class _Cached(Struct):
     """The last good copy of a document, and when its URL may be requested again."""
 
     document: dict[str, object] | None = None

@@ -5,11 +5,11 @@ from __future__ import annotations
 import uuid
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import msgpack
+from msgspec.structs import replace
 
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.runtime.observability.log import get

@@ -7,10 +7,11 @@ only tell which services it may register.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
 from typing import cast
+
+from msgspec import Struct
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.runtime.concurrency.slices import each_in_slices
@@ -28,8 +29,7 @@ from rostra.wire.conventions.local_accessor import local_accessor, service_acces
 from rostra.wire.methods.backup import TokenLoss
 
 
-@dataclass(frozen=True, slots=True)
-class _ChangedToken:
+class _ChangedToken(Struct, frozen=True):
     """A token with its permissions now and after the restore. `after` is None if its secret would be unknown."""
 
     token: TokenRow

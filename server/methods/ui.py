@@ -7,9 +7,10 @@ import shutil
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.concurrency.slices import in_slices
@@ -42,8 +43,7 @@ _AT_ONCE = 250
 TAGS_MAX = 32
 
 
-@dataclass(slots=True)
-class _Service:
+class _Service(Struct):
     health: int = 0  # 0 passing, 1 warning, 2 critical
     instances: int = 0
     passing: int = 0

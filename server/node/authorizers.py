@@ -11,8 +11,9 @@ import hashlib
 import hmac
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from weakref import WeakValueDictionary
+
+from msgspec import Struct
 
 from rostra.acl.compiled_policy import CompiledPolicy
 from rostra.acl.policy_authorizer import PolicyAuthorizer
@@ -32,8 +33,7 @@ from rostra.wire.reasons import Reason
 _UNKNOWN_INDEX = 1 << 64
 
 
-@dataclass(frozen=True, slots=True)
-class AclSettings:
+class AclSettings(Struct, frozen=True):
     """The settings from the `acl { … }` block of the configuration."""
 
     default_allow: bool = True

@@ -17,8 +17,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass
 from typing import Protocol, TypeVar
+
+from msgspec import Struct
 
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import conditions
@@ -87,8 +88,7 @@ class Node(Protocol):
     ) -> None: ...
 
 
-@dataclass(frozen=True, slots=True)
-class _RetryRule:
+class _RetryRule(Struct, frozen=True):
     """The errors after which a request is retried, and the longest pause between attempts."""
 
     unknown: tuple[type[Exception], ...]  # the attempt may have taken effect

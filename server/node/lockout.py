@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections import ChainMap, Counter
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from types import SimpleNamespace
 from typing import cast
+
+from msgspec import Struct
 
 from rostra.server.node.authorizers import TokenAuthorizers
 from rostra.server.raft.log import RaftLog
@@ -96,8 +97,7 @@ class LockoutGuard:
                 del self._pending[one]
 
 
-@dataclass(slots=True)
-class _TrackedOutcome:
+class _TrackedOutcome(Struct):
     outcome: Outcome
     release: Callable[[], None]
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
+
+from msgspec import Struct
 
 from rostra.runtime.concurrency.tasks import retry
 from rostra.runtime.observability import conditions
@@ -16,8 +17,7 @@ from rostra.wire.errors import NoLeader
 Observe = Callable[[Effects], None]
 
 
-@dataclass(slots=True)
-class _Observer:
+class _Observer(Struct):
     part: str
     observe: Observe
     fail_closed: Observe | None

@@ -14,7 +14,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.runtime.concurrency.slices import SLICE_ROWS, work_queue
 from rostra.wire.errors import BadRequest
@@ -71,8 +72,7 @@ class Offer:
         self._answers.count_offered(self._node, -len(self.marks))
 
 
-@dataclass(slots=True)
-class Answer:
+class Answer(Struct):
     """The data for one response: a query's rows at one index, and the requester's ACL filter.
 
     `is_shared` means that the watch has other subscribers, so the encoded rows are worth caching. `edition` is a cache

@@ -14,10 +14,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Any, Protocol
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.runtime.concurrency.slices import SLICE_ROWS, LargeDict
@@ -137,8 +138,7 @@ class _Subscriber:
         self.watch._unsubscribe(self)
 
 
-@dataclass(slots=True)
-class _Change:
+class _Change(Struct):
     """The changed and removed rows of one update of a watch, while the update is being sent to the subscribers."""
 
     before: Rows  # see `WatchRows.before`

@@ -7,10 +7,10 @@ majority of the old list overlaps every majority of the new list.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
 import msgpack
+from msgspec import Struct
 
 from rostra.wire.errors import BadRequest, Conflict, Internal
 
@@ -24,8 +24,7 @@ LEARNER = "learner"
 REPLICA = "replica"
 
 
-@dataclass(frozen=True, slots=True)
-class Member:
+class Member(Struct, frozen=True):
     """One server of the cluster. A learner becomes a voter once it has caught up; a replica never does."""
 
     id: str

@@ -17,11 +17,11 @@ import functools
 import hashlib
 import socket
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
 import pysyncobj.syncobj as library
+from msgspec import Struct
 from pysyncobj.config import SyncObjConf
 from pysyncobj.journal import Journal as SyncObjJournal
 from pysyncobj.node import Node
@@ -64,8 +64,7 @@ def _create_journal(journal: object = None, _original: Callable[[object], object
 library.createJournal = _create_journal
 
 
-@dataclass(frozen=True, slots=True)
-class Timing:
+class Timing(Struct, frozen=True):
     """The heartbeat interval and election timeouts. pysyncobj requires `election_min_s > 3 * heartbeat_s`."""
 
     heartbeat_s: float = 0.1

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 
+from msgspec import Struct, field
 from pysyncobj.node import Node
 
 from rostra.server.raft.configuration import Member
@@ -30,8 +30,7 @@ WINDOW_BYTES = 512 << 10
 NEVER = -1
 
 
-@dataclass(slots=True)
-class Follower:
+class Follower(Struct):
     """The leader's replication state for one follower, in this term."""
 
     node: Node
@@ -54,8 +53,7 @@ class Follower:
         self.held.clear()
 
 
-@dataclass(frozen=True, slots=True)
-class PeerStatus:
+class PeerStatus(Struct, frozen=True):
     """The replication status of another server, for autopilot and operators."""
 
     id: str

@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, TypeVar
+
+from msgspec import Struct
 
 from rostra.runtime.observability import log as logging
 from rostra.server.raft.active_configuration import Membership
@@ -82,8 +83,7 @@ class StateMachine(Protocol):
     def loader(self) -> StateLoader: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Limits:
+class Limits(Struct, frozen=True):
     """Size limits of the log and of snapshots, in bytes.
 
     A snapshot is due after `snapshot_log_bytes` of applied entries. When the log in memory reaches `log_bytes_max`,
@@ -96,8 +96,7 @@ class Limits:
     chunk_bytes: int = 256 << 10
 
 
-@dataclass(slots=True)
-class _Sending:
+class _Sending(Struct):
     """A snapshot transfer to one follower."""
 
     snapshot: Snapshot

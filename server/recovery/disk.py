@@ -14,8 +14,9 @@ import shutil
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from rostra.runtime.storage.data_directory import DataDirectory
 from rostra.runtime.storage.files import sync
@@ -34,8 +35,7 @@ from rostra.wire.errors import BadRequest, Conflict, Internal, RostraError
 PEERS_FILES = ("server/raft/peers.json", "raft/peers.json")
 
 
-@dataclass(frozen=True, slots=True)
-class DataPaths:
+class DataPaths(Struct, frozen=True):
     """The paths of a server's data directory (`data`) and of the Raft directory within it (`raft`)."""
 
     data: Path

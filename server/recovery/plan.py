@@ -16,11 +16,12 @@ from __future__ import annotations
 import ipaddress
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from itertools import combinations
 from typing import Any
 
 import msgpack
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from rostra.runtime.parsing.inputs import InputError, decode_text, parse_json
 from rostra.server.raft.configuration import REPLICA, VOTER, Member, Members, voters
@@ -36,8 +37,7 @@ _BATCH = b"\x00"
 _NO_OP = b"\x01"
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotFound:
+class SnapshotFound(Struct, frozen=True):
     """An intact snapshot that covers all entries up to `index`."""
 
     index: int
@@ -47,8 +47,7 @@ class SnapshotFound:
     members_index: int
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Found:
+class Found(Struct, frozen=True, eq=False):
     """The contents of one server's data directory: its identity, log, snapshot and member list.
 
     `problems` lists the reasons why a server would not start on this directory, or would lack data.
@@ -155,8 +154,7 @@ def effective(
 # -- comparing two logs ----------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Shared:
+class Shared(Struct, frozen=True):
     """The result of comparing two logs: they are known to be equal up to index `up_to`.
 
     The following entries, up to index `unknown_to`, could not be compared, because one log has compacted them into a
@@ -195,8 +193,7 @@ def compare(a: Found, b: Found) -> Shared:
 # -- what entries are about ------------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class Contents:
+class Contents(Struct):
     """A summary of the commands in some entries, without their values."""
 
     commands: int = 0
@@ -246,8 +243,7 @@ def newest_command_ms(found: Found) -> int:
 # -- the plan --------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Loss:
+class Loss(Struct, frozen=True):
     """The range of log entries that one data directory (`of`) loses if recovery keeps another directory.
 
     The counts classify those entries by whether they were committed.
@@ -267,8 +263,7 @@ class Loss:
         return self.last - self.first + 1
 
 
-@dataclass(frozen=True, slots=True)
-class Choice:
+class Choice(Struct, frozen=True):
     """One recovery option: continue from the directory `keep`, and accept `losses`.
 
     `followers` are the other directories whose log is a prefix of the kept log, so their servers can keep their data.
@@ -284,8 +279,7 @@ class Choice:
         return max((loss.committed for loss in self.losses), default=0)
 
 
-@dataclass(frozen=True, slots=True)
-class RecoveryPlan:
+class RecoveryPlan(Struct, frozen=True):
     """The directories of one cluster, and the options for recovering from them."""
 
     cluster_id: str
@@ -501,8 +495,7 @@ def _below(order: tuple[int, int]) -> tuple[int, int]:
 # -- choosing --------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Change:
+class Change(Struct, frozen=True):
     """The member list to write into the kept directory, as a committed entry."""
 
     keep: Found

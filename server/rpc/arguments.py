@@ -9,7 +9,8 @@ import ipaddress
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from rostra.server.state.discovery.coordinate import CoordinateRow
 from rostra.wire.caller import Caller, read_caller
@@ -22,8 +23,7 @@ from rostra.wire.values.coordinate import DIMENSIONS
 _HOST_NAME = re.compile(r"[A-Za-z0-9_.-]{1,253}")
 
 
-@dataclass(slots=True, eq=False)
-class Peer:
+class Peer(Struct, eq=False):
     """The other end of a connection.
 
     A peer is authenticated by its TLS certificate or by its Unix socket credentials, never by what its hello message
@@ -56,8 +56,7 @@ class Peer:
     instance: Instance = field(default_factory=Instance)
 
 
-@dataclass(frozen=True, slots=True)
-class About:
+class About(Struct, frozen=True):
     """The validated description of a node from its agent's hello."""
 
     datacenter: str

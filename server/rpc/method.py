@@ -6,7 +6,8 @@ A handler returns the reply or raises RostraError. LookupError, TypeError and Va
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.rpc.arguments import Peer
@@ -22,8 +23,7 @@ Arguments = Mapping[str, object]
 Authorize = Callable[[Authorizer, Lookups, Arguments], bool]
 
 
-@dataclass(frozen=True, slots=True)
-class MethodHandler:
+class MethodHandler(Struct, frozen=True):
     """A registered RPC method: `may` authorizes a request, and `run` serves it. Create one with `handle`."""
 
     run: Callable[..., Awaitable[object]]

@@ -7,8 +7,9 @@ changed since, the handler runs again.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from functools import partial
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.server.node.policies import when_compiled
@@ -26,8 +27,7 @@ class _PermissionsChanged(Exception):
     """The handler has filtered its reply with outdated permissions, and has sent nothing yet."""
 
 
-@dataclass(slots=True)
-class MethodCall:
+class MethodCall(Struct):
     """One request for an RPC method."""
 
     node: ServerNode

@@ -6,9 +6,10 @@ These functions pause like a command (`state/engine/pacing.py`), but other comma
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from itertools import islice
 from os.path import commonprefix
+
+from msgspec.structs import replace
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.entries import INTENTIONS, lines, may_write

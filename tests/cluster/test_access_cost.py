@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import re
 import sys
 import time
@@ -14,6 +13,7 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from msgspec import structs
 
 from rostra.server.state.access.acl import SetPolicy, SetRole, SetToken
 from rostra.server.state.access.auth_method import SetBinding, SetMethod
@@ -172,7 +172,7 @@ async def test_a_server_that_ignores_the_narrowing_fields_gives_the_same_results
 
         def read_all(query, **how):
             if query.kind.startswith(("acl.", "intention.")):
-                required = [field.name for field in dataclasses.fields(query) if field.default is dataclasses.MISSING]
+                required = [field.name for field in structs.fields(query) if field.required]
                 query = type(query)(*(getattr(query, name) for name in required))
             return read(query, **how)
 

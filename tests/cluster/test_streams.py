@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
 import pytest
+from msgspec import Struct
 
 from rostra import __version__
 from rostra.agent.cluster.caching.cache import Results
@@ -275,8 +275,7 @@ async def test_only_local_agent_may_stream_process_log(tmp_path: Path) -> None:
             await anext(cluster.session(server, "c1").download("server.log", {"level": "info", "as_json": False}))
 
 
-@dataclass(frozen=True)
-class OfTomorrow:
+class OfTomorrow(Struct, frozen=True):
     """A query that this version does not have."""
 
     kind: ClassVar[str] = "sing"

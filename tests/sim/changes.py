@@ -8,8 +8,9 @@ finished after all faults are healed. A voter is removed only if a majority of t
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from rostra.server.raft.configuration import LEARNER, REPLICA, VOTER, Members
 from rostra.wire.errors import RostraError

@@ -3,7 +3,8 @@
 import asyncio
 import time
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from rostra.agent.cluster.access.token_watches import TokenState, TokenWatches
 from rostra.agent.cluster.access.tokens import Tokens

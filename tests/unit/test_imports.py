@@ -103,6 +103,8 @@ LIBRARIES = {
     ),
     "lark": ("runtime.parsing.filter",),
     "logging": ("runtime.observability.log",),
+    # The CLI and the proxy would start more slowly with it.
+    "msgspec": ("agent", "dns", "server", "wire.codec"),
     "pysyncobj": ("server.raft",),
     "re2": ("wire.values.pattern",),
     "sortedcontainers": ("server.state",),
@@ -165,7 +167,7 @@ PURE = {
         "zlib",
     },
 }
-PURE_LIBRARIES = {"acl": set(), "mesh": set(), "server.state": {"greenlet", "msgpack", "sortedcontainers"}}
+PURE_LIBRARIES = {"acl": set(), "mesh": set(), "server.state": {"greenlet", "msgpack", "msgspec", "sortedcontainers"}}
 
 
 class Import(NamedTuple):

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 import orjson
+from msgspec.structs import replace
 
 from rostra.acl.intention import ANY, Origin, applies, decide, is_local_deny, qualified, split_source
 from rostra.acl.permission import HttpIntention

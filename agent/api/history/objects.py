@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from dataclasses import astuple, dataclass
+
+from msgspec import Struct
+from msgspec.structs import astuple
 
 from rostra.agent.http.routing import Request
 from rostra.mesh.entries import INTENTIONS, show
@@ -25,8 +27,7 @@ from rostra.wire.values.durations import format_time
 ASSEMBLED_MAX = 50
 
 
-@dataclass(frozen=True, slots=True)
-class ObjectHistory:
+class ObjectHistory(Struct, frozen=True):
     """An object's versions, oldest first. Only a service-intentions entry has several parts."""
 
     selection: Selection

@@ -7,7 +7,8 @@ conditional on the object's ModifyIndex, which is read before the history, so it
 from __future__ import annotations
 
 import shlex
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from rostra.acl.intention import split_source
 from rostra.agent.api.config_entry import errors_of_write

@@ -6,8 +6,9 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import astuple, replace
 from functools import wraps
+
+from msgspec.structs import astuple, replace
 
 from rostra.agent.api.history import trees
 from rostra.agent.api.history.objects import add_actors, read_history, read_reach

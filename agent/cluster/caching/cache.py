@@ -18,9 +18,11 @@ import asyncio
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, get_args
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rostra.agent.cluster.caching.entries import Entries, Entry, query_id
 from rostra.agent.cluster.caching.live import Live
@@ -48,8 +50,7 @@ REFUSED_IDLE_S = 2.0
 _CacheKey = tuple[Query[object], bytes]  # the query, and the hash of the token
 
 
-@dataclass(slots=True, eq=False)
-class _Read:
+class _Read(Struct, eq=False):
     """A streamed read in flight. A later request may share its result if `min_index` is recent enough for it."""
 
     min_index: int

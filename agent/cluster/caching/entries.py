@@ -10,11 +10,12 @@ from __future__ import annotations
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from dataclasses import fields, replace
 from functools import cache
 from itertools import islice, repeat
 from operator import attrgetter, itemgetter
 from typing import Any, Self
+
+from msgspec.structs import replace
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import has_permissions
@@ -115,7 +116,7 @@ def query_id(query: Query[object]) -> Hashable:
 
 @cache
 def _id_getter(query_type: Any) -> Callable[[object], Hashable]:
-    return attrgetter("kind", *(field.name for field in fields(query_type)))
+    return attrgetter("kind", *query_type.__struct_fields__)
 
 
 def query_bytes(query: object) -> int:

@@ -8,9 +8,10 @@ import time
 import weakref
 from bisect import bisect_left, insort
 from collections.abc import AsyncIterator, Callable, Hashable
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import Generic, Protocol
+
+from msgspec import Struct, field
 
 from rostra.agent.cluster.caching.entries import Entry, query_bytes
 from rostra.agent.cluster.caching.row_set import RowSet
@@ -135,8 +136,7 @@ class Watches(Protocol):
     def live(self, query: Query[R], *, token: str = "") -> WatchedRows[R]: ...
 
 
-@dataclass(slots=True)
-class _Update(Generic[R]):
+class _Update(Struct, Generic[R]):
     """The chunks of one update that have arrived so far. Readers see none of it until it is complete."""
 
     is_full: bool

@@ -11,8 +11,9 @@ import math
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec import Struct, field
 
 from rostra.agent.cluster.caching.entries import Entries, Entry, query_id
 from rostra.agent.cluster.interface import Barrier, Mode, R, Read, ReadAnswer, Servers
@@ -27,8 +28,7 @@ Reading = asyncio.Future[tuple[Entry[Any] | None, Barrier]]
 BegunReads = dict[tuple[Query[object], Mode, str], Reading]
 
 
-@dataclass(slots=True, eq=False)
-class _Queued:
+class _Queued(Struct, eq=False):
     """One read, and the requests that wait for it."""
 
     query: Query[object]

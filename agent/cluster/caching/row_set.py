@@ -12,6 +12,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any, Generic
 
+from msgspec import Struct
+
 from rostra.agent.cluster.interface import Key, R, Row
 from rostra.runtime.concurrency.slices import each_in_slices, in_slices, next_slice
 from rostra.server.state.engine.rows import WireRow
@@ -28,8 +30,7 @@ VIEWS_MAX = 64
 Join = Callable[[list[bytes]], bytes | Awaitable[bytes]]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Rendering:
+class Rendering(Struct, frozen=True, eq=False):
     """A recipe for turning rows into a response body.
 
     `keep(key, row)` filters the rows, according to `rules`. `encode(key, row)` returns a row's fragment of the body; an

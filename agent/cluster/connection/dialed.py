@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.wire.rpc import RpcClient
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.values.address import host_port
 
 
-@dataclass(frozen=True, slots=True)
-class ServerAddress:
+class ServerAddress(Struct, frozen=True):
     """A server's address: the path of its local socket, or its host, port and key hash ("" if unknown)."""
 
     path: str = ""

@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from msgspec import Struct
+
 from rostra.agent.cluster.connection.dialed import Dialed, ServerAddress
 from rostra.agent.cluster.connection.fetch_codec import decode_answer, encode_read
 from rostra.agent.cluster.connection.server_requests import (
@@ -92,8 +94,7 @@ INDEX_EVERY_S = 0.25
 LEFT_MAX = 32
 
 
-@dataclass(slots=True)
-class Sickness:
+class Sickness(Struct):
     """Why a server is suspect. `left_at` is when the agent moved to a better one, in monotonic seconds."""
 
     address: ServerAddress
@@ -695,8 +696,7 @@ def _own_server_rule(kind: str, args: object) -> OwnServer | None:
     return rule if rule is not None and args is not None and rule.applies_to(args) else None
 
 
-@dataclass(slots=True)
-class _Traced:
+class _Traced(Struct):
     """A wrapper around the receiver of a write's result. It ends the write's trace span when a result or error
     arrives.
     """

@@ -10,8 +10,9 @@ import mmap
 import os
 import socket
 import time
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.runtime.network.accept import until_readable
@@ -28,8 +29,7 @@ from rostra.wire.reads.barrier_record import (
 _GREETING_BYTES_MAX = 1024
 
 
-@dataclass(slots=True, eq=False)
-class SharedBarrier:
+class SharedBarrier(Struct, eq=False):
     """The reading side of one server process's barrier record."""
 
     _memory: mmap.mmap

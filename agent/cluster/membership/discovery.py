@@ -19,9 +19,10 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from subprocess import DEVNULL, PIPE
 from typing import Any
+
+from msgspec import Struct
 
 from rostra.agent.cluster.clouds import PAGE_SIZE
 from rostra.agent.settings.joins import JoinSource
@@ -50,8 +51,7 @@ class LookupFailed(Exception):
     """A failed lookup. The message quotes no free text from a program or a cloud, which might contain credentials."""
 
 
-@dataclass(slots=True)
-class _State:
+class _State(Struct):
     backoff: Backoff
     addresses: Sequence[str] = ()
     failure: str = ""

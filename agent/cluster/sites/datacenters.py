@@ -10,8 +10,9 @@ import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
+
+from msgspec import Struct
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.live import WatchedRows, Watches
@@ -70,8 +71,7 @@ class RemoteServers(ServerRequests):
         """Ignore the callback: another site reports no invalidations, because each read revalidates its own result."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class Site:
+class Site(Struct, frozen=True, eq=False):
     """Another datacenter. `cluster_id` tells a new cluster from a previous one of the same name."""
 
     name: str

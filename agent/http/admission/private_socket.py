@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import socket
 import struct
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from rostra.acl.authorizer import DENIED
 from rostra.agent.cluster.membership.node_settings import api_socket, data_dir

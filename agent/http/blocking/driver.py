@@ -15,7 +15,8 @@ import math
 import random
 import time
 from contextlib import ExitStack
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.agent.cluster.caching.entries import Entry
 from rostra.agent.cluster.caching.live import Live, Moment
@@ -39,8 +40,7 @@ POLL_S = 1.0
 _PAUSE_FACTOR = 4
 
 
-@dataclass(slots=True)
-class _Run:
+class _Run(Struct):
     """One run of a handler. An error is an outcome if it says that an object is missing: a client may wait for it."""
 
     reads: Reads

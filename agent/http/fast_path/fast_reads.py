@@ -23,6 +23,8 @@ from functools import partial
 from operator import attrgetter
 from typing import Literal, Protocol
 
+from msgspec import Struct
+
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.entries import Entry
 from rostra.agent.cluster.caching.live import Moment
@@ -53,8 +55,7 @@ INDEX_MARK = b"{index}"
 _Key = bytes | tuple[bytes, bytes]
 
 
-@dataclass(slots=True, eq=False)
-class FastRead:
+class FastRead(Struct, eq=False):
     """The condition under which the fast path may send a cached response again.
 
     `source` is the query result from which the response was built. It must still be valid after a check that `mode`

@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+from msgspec import Struct
+
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.http.fast_path.fast_reads import FastPathConnection
 from rostra.agent.http.protocol.parser import RequestHead
@@ -37,8 +39,7 @@ _HEAD_END = b"\r\n\r\n"
 PLAIN_KEY = re.compile(rb"[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*(?:/[A-Za-z0-9_~@:=-][A-Za-z0-9_.~@:=-]*)*/?")
 
 
-@dataclass(slots=True, eq=False)
-class Form:
+class Form(Struct, eq=False):
     """The remembered headers of a KV write, with which a later write that has the same headers can skip parsing.
 
     `lines` is the raw header block. `body_bytes`, `caller` and `keep_alive` were parsed from it. `before` and `after`

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.agent.cluster.caching.row_set import Rendering
 from rostra.agent.http.routing import JSON_TYPE, Response, text_response
 from rostra.server.state.engine.protocols import Query
 
 
-@dataclass(slots=True, eq=False)
-class PlainRead:
+class PlainRead(Struct, eq=False):
     """The way from the key or name at the end of a path to the response. Pass it to `Reads.answer_plain`.
 
     If the route `shares_responses`, later requests for other names skip the handler

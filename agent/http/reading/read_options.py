@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import re
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from rostra.agent.cluster.interface import Mode
 from rostra.agent.context import Agent
@@ -18,8 +19,7 @@ _DIGITS = re.compile(r"[0-9]{1,20}")
 _MAX_AGE = re.compile(r"\bmax-age=([^,\s]*)", re.IGNORECASE)
 
 
-@dataclass(frozen=True, slots=True)
-class ReadOptions:
+class ReadOptions(Struct, frozen=True):
     mode: Mode = "default"
     index: int = 0  # 0: do not block
     wait_s: float = 0.0

@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 from enum import Enum, auto
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rostra.agent.cluster.caching.entries import Entry
 from rostra.agent.cluster.caching.live import Live
@@ -39,8 +41,7 @@ class Stage(Enum):
     FINAL = auto()  # to respond as a read that does not block would
 
 
-@dataclass(slots=True, eq=False)
-class Dependency:
+class Dependency(Struct, eq=False):
     """A query that a handler has run. `version` and `epoch` are those of its `watch` before the rows were read.
 
     The response can do without an optional one, whose `problem` says why its result is missing or old.

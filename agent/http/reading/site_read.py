@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass
 from weakref import WeakSet
+
+from msgspec import Struct
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.interface import Mode
@@ -30,8 +31,7 @@ SILENT_S_MAX = 30.0
 _silent: WeakSet[Results] = WeakSet()
 
 
-@dataclass(frozen=True, slots=True)
-class SiteRead:
+class SiteRead(Struct, frozen=True):
     """One datacenter's result, or None if it is missing. `problem` says why it is missing or old."""
 
     datacenter: str

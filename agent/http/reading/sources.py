@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import math
 from contextlib import suppress
-from dataclasses import dataclass, replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.live import Live
@@ -33,8 +35,7 @@ _PEER_CHARS_MAX = 64
 _FAILURE_DELAY_S = 0.05
 
 
-@dataclass(slots=True, eq=False)
-class Result:
+class Result(Struct, eq=False):
     """The rows of one query. `age_s` is not 0 if they are only the last known ones."""
 
     rows: RowSet[object]

@@ -13,10 +13,12 @@ import ssl
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 from urllib.parse import unquote
+
+from msgspec.structs import replace
 
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.access import READS, AccessRules

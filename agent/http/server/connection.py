@@ -18,9 +18,10 @@ import sys
 import termios
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from time import perf_counter
 from typing import cast
+
+from msgspec import Struct
 
 from rostra.agent.cluster.caching.read_batches import BegunReads
 from rostra.agent.http.fast_path.fast_reads import FastReads
@@ -61,8 +62,7 @@ _TOO_MANY = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class ServerParts:
+class ServerParts(Struct, frozen=True):
     """The handler, caches and metrics that all connections of a server share.
 
     `handle` returns the response to a request. It clears the head's `keep_alive` if the connection must then close.

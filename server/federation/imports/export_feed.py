@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
+
+from msgspec import Struct, field
 
 from rostra.mesh.chain import entries_read
 from rostra.mesh.entries import EntryKey
@@ -82,8 +83,7 @@ class _Sent(NamedTuple):
     tags: int
 
 
-@dataclass(slots=True)
-class _Topic:
+class _Topic(Struct):
     listener: _Listener
     users: set[str] = field(default_factory=set)  # the services that need it
     sent: dict[Pair, _Sent] = field(default_factory=dict)  # by row key

@@ -32,6 +32,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, handle, method_table
 from rostra.server.settings import ServerSettings
 from rostra.server.state.engine.effects import (
+    Effect,
     Effects,
     LinkChanged,
     LinkIdentityChanged,
@@ -55,7 +56,7 @@ CHECK_S = 0.5
 VIEW_WAIT_S = 5.0
 #: The pause after such a request has failed.
 VIEW_RETRY_S = 0.1
-_EFFECTS = frozenset((LinkChanged, LinkIdentityChanged, PrimaryChanged, TrustChanged))
+_EFFECTS: frozenset[type[Effect]] = frozenset((LinkChanged, LinkIdentityChanged, PrimaryChanged, TrustChanged))
 
 
 class LinkConnections:

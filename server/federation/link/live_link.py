@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import conditions
@@ -50,8 +51,7 @@ class Signal:
         await wait_at_most(timeout_s, self._event.wait())
 
 
-@dataclass(frozen=True, slots=True)
-class LinkHooks:
+class LinkHooks(Struct, frozen=True):
     """Callbacks into `LinkConnections`. Each function takes the other datacenter first, except `changed`."""
 
     verbs: dict[str, Verb]

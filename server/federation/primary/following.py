@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from rostra.runtime.concurrency.slices import in_slices
 from rostra.runtime.observability.log import get

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
+
+from msgspec import Struct, field
 
 from rostra.runtime.concurrency.tasks import describe_os_error
 from rostra.runtime.observability.log import RateLimited, get
@@ -34,16 +36,14 @@ WRITE_EVERY_S = 5.0
 REWRITE_MS = 300_000
 
 
-@dataclass(slots=True, eq=False)
-class _Kept:
+class _Kept(Struct, eq=False):
     result: RemoteResult
     size_bytes: int  # when it was stored; a mirror changes its result in place
     #: (the index, the size, `was_known` and `confirmed_ms`) of the result when it was last queued for the disk
     written: tuple[int, int, bool, int] | None
 
 
-@dataclass(slots=True, eq=False)
-class _OfLink:
+class _OfLink(Struct, eq=False):
     results: OrderedDict[str, _Kept] = field(default_factory=OrderedDict)  # least recently used first
     size_bytes: int = 0
     site_index: int = 0

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from hashlib import sha256
 
+from msgspec import Struct
+
 from rostra.runtime.observability import conditions
 from rostra.server.federation.reads.site_dns_token import SiteDnsToken
 from rostra.server.federation.requests.inbound import QUERIES, check_allowed
@@ -27,8 +29,7 @@ from rostra.wire.transport.frames import pack
 LinkId = tuple[str, str]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class RemoteQuery:
+class RemoteQuery(Struct, frozen=True, eq=False):
     """A query with the token that the other site is told of."""
 
     link: LinkId

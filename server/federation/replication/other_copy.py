@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable
-from dataclasses import dataclass
 from hashlib import blake2b
+
+from msgspec import Struct
 
 from rostra.server.federation.replication.comparison import Difference, differences, listed, pairs_of
 from rostra.server.federation.replication.plan import HASH_KEYS_MAX
@@ -20,8 +21,7 @@ from rostra.wire.errors import Conflict
 from rostra.wire.rpc import ByteStream
 
 
-@dataclass(frozen=True, slots=True)
-class OwnCopy:
+class OwnCopy(Struct, frozen=True):
     """This site's replicated data at one index."""
 
     site: str
@@ -39,8 +39,7 @@ class OwnCopy:
         return cls(tables.cluster.rows[""].datacenter, rows, lineage, await Buckets.of(rows))
 
 
-@dataclass(frozen=True, slots=True)
-class OtherCopy:
+class OtherCopy(Struct, frozen=True):
     """The data of `site`, which recognizes `primary`. `batch` has the changes that turn `own` into it."""
 
     site: str

@@ -27,6 +27,7 @@ from rostra.server.rpc.method import acl_write, anyone, checked_by_handler, hand
 from rostra.server.rpc.outcomes import settle
 from rostra.server.settings import ServerSettings
 from rostra.server.state.engine.effects import (
+    Effect,
     Effects,
     LinkChanged,
     PrimaryChanged,
@@ -48,7 +49,7 @@ from rostra.wire.rpc import RpcClient, Served
 
 #: How long a revocation waits for the secondaries before it reports those that are behind.
 CONFIRM_S = 1.0
-_EFFECTS = frozenset((PrimaryChanged, LinkChanged))
+_EFFECTS: frozenset[type[Effect]] = frozenset((PrimaryChanged, LinkChanged))
 
 
 class Replication:

@@ -11,9 +11,10 @@ import math
 import uuid
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.tasks import on_failure, wait_at_most

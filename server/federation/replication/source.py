@@ -10,8 +10,9 @@ import asyncio
 import math
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from rostra.runtime.concurrency.tasks import on_failure, wait_at_most
 from rostra.runtime.observability.log import get
@@ -47,8 +48,7 @@ START_EVERY_S = 0.25
 BATCH_EVERY_S = 0.002
 
 
-@dataclass(slots=True, eq=False)
-class _Stream:
+class _Stream(Struct, eq=False):
     """One secondary's stream."""
 
     secondary: str

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec import Struct, field
 
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.concurrency.token_bucket import TokenBucket
@@ -56,8 +57,7 @@ REPORT_EVERY_S = 5.0
 _EFFECTS = frozenset({LinkChanged})
 
 
-@dataclass(slots=True)
-class _Site:
+class _Site(Struct):
     """The leader's memory of one link."""
 
     link_index: int

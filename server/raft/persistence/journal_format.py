@@ -17,8 +17,9 @@ import re
 import struct
 import zlib
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
+
+from msgspec import Struct
 
 from rostra.server.raft.persistence.disk import Disk
 from rostra.wire.errors import Conflict, Internal
@@ -96,8 +97,7 @@ def segment_salt(number: int) -> int:
     return zlib.crc32(struct.pack("<Q", number))
 
 
-@dataclass(frozen=True, slots=True)
-class Header:
+class Header(Struct, frozen=True):
     """The first 512 bytes of a segment."""
 
     cluster_id: str

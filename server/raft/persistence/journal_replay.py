@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from contextlib import closing
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from rostra.server.raft.configuration import MEMBERSHIP, Members, decode_members
 from rostra.server.raft.persistence.disk import Disk
@@ -40,8 +41,7 @@ from rostra.server.raft.pysyncobj_adapter import NO_OP
 from rostra.wire.errors import Internal
 
 
-@dataclass(slots=True)
-class Segment:
+class Segment(Struct):
     """A segment file of the journal.
 
     `first` is the index of its first entry that is still valid, or of the next entry if it has none. `end` is the
@@ -194,8 +194,7 @@ class Replay:
 # -- for people and for recovery -------------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class Inspection:
+class Inspection(Struct):
     """The readable content of a stopped server's journal.
 
     `damage` describes a problem that would keep the server from starting, or is "". `torn_bytes` is the size of an

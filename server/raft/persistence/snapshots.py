@@ -15,10 +15,10 @@ import re
 import struct
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import msgpack
+from msgspec import Struct
 
 from rostra.server.raft.configuration import Members, decode_members, encode_members
 from rostra.server.raft.persistence.disk import SNAPSHOT, Disk, Done, File
@@ -49,8 +49,7 @@ class DamagedSnapshot(ValueError):
     """A snapshot file is corrupt. The message names the file and the offset."""
 
 
-@dataclass(frozen=True, slots=True)
-class Snapshot:
+class Snapshot(Struct, frozen=True):
     """A complete snapshot file of `size` bytes, which covers the log up to entry `index`.
 
     `members` is the Raft configuration at that point, and `members_index` is the index of the entry that set it.

@@ -12,11 +12,12 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
 from hashlib import sha256
 from itertools import islice
 from typing import Annotated, ClassVar, NamedTuple, TypeVar
 
+from msgspec import Struct
+from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from rostra.acl import templates
@@ -145,8 +146,7 @@ class HashKeyRow(NamedTuple):
     key: str
 
 
-@dataclass(frozen=True, slots=True)
-class BeginAcls(ServerCommand):
+class BeginAcls(Struct, ServerCommand, frozen=True):
     """Initialize ACLs with the hash key, the built-in policies and the anonymous token. The leader proposes it once."""
 
     kind: ClassVar[str] = "acl.begin"
@@ -185,8 +185,7 @@ def _everything(level: str) -> str:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class BootstrapAcls:
+class BootstrapAcls(Struct, frozen=True):
     """Create the first management token. This needs no permission, and works only once.
 
     To bootstrap again, an operator writes the last bootstrap's index into the file `acl-bootstrap-reset` on the leader.
@@ -234,8 +233,7 @@ class BootstrapAcls:
         return _as_result(tx.tables, row)
 
 
-@dataclass(frozen=True, slots=True)
-class SetPolicy(AclCommand):
+class SetPolicy(Struct, AclCommand, frozen=True):
     """Create or replace a policy. `policy` has the fields of PolicyRow by name, without id and indexes.
 
     `id` is generated before the command enters the Raft log. If `exists` is set, the policy must exist and is replaced.
@@ -282,8 +280,7 @@ class SetPolicy(AclCommand):
         permissions_changed(tx, only=[row.id], permissions=old is not None or self.is_restored)
 
 
-@dataclass(frozen=True, slots=True)
-class DeletePolicy(AclCommand):
+class DeletePolicy(Struct, AclCommand, frozen=True):
     """Delete a policy. Tokens and roles that link to the policy remain, but lose its permissions."""
 
     kind: ClassVar[str] = "acl.delete-policy"
@@ -303,8 +300,7 @@ class DeletePolicy(AclCommand):
         return old is not None
 
 
-@dataclass(frozen=True, slots=True)
-class SetRole(AclCommand):
+class SetRole(Struct, AclCommand, frozen=True):
     """Create or replace a role. The fields correspond to those of SetPolicy."""
 
     kind: ClassVar[str] = "acl.set-role"
@@ -334,8 +330,7 @@ class SetRole(AclCommand):
         permissions_changed(tx, only=[row.id], permissions=old is not None)
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteRole(AclCommand):
+class DeleteRole(Struct, AclCommand, frozen=True):
     """Delete a role. Tokens that link to the role remain, but lose its permissions."""
 
     kind: ClassVar[str] = "acl.delete-role"
@@ -351,8 +346,7 @@ class DeleteRole(AclCommand):
         return was_there
 
 
-@dataclass(frozen=True, slots=True)
-class SetToken(AclCommand):
+class SetToken(Struct, AclCommand, frozen=True):
     """Create or replace an ACL token.
 
     `secret` is the SecretID of a new token. `ttl_ms` is the token's lifetime, or 0 if it never expires. If `ttl_ms` is
@@ -431,8 +425,7 @@ class SetToken(AclCommand):
         return _as_result(tables, row)
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteToken(AclCommand):
+class DeleteToken(Struct, AclCommand, frozen=True):
     """Delete a token, which revokes its secret."""
 
     kind: ClassVar[str] = "acl.delete-token"
@@ -450,8 +443,7 @@ class DeleteToken(AclCommand):
         return was_there
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteTokens(ServerCommand):
+class DeleteTokens(Struct, ServerCommand, frozen=True):
     """Delete expired or logged-out tokens in one batch, so that the agents' caches are invalidated only once."""
 
     kind: ClassVar[str] = "acl.delete-tokens"
@@ -464,8 +456,7 @@ class DeleteTokens(ServerCommand):
         permissions_changed(tx, only=self.accessors)
 
 
-@dataclass(frozen=True, slots=True)
-class AddTokenKey(ServerCommand):
+class AddTokenKey(Struct, ServerCommand, frozen=True):
     """Add a key for encrypting token secrets.
 
     While such a key exists, the leader stores an encrypted copy of each new token's secret.
@@ -480,8 +471,7 @@ class AddTokenKey(ServerCommand):
         tx.put(tx.tables.token_keys, self.id, TokenKeyRow(self.id, self.sealed))
 
 
-@dataclass(frozen=True, slots=True)
-class EraseTokenSecrets(ServerCommand):
+class EraseTokenSecrets(Struct, ServerCommand, frozen=True):
     """Remove all encrypted token secrets and their keys. The tokens keep working, because their hashes remain."""
 
     kind: ClassVar[str] = "acl.erase-token-secrets"
@@ -524,8 +514,7 @@ def _first(group: Iterable[str], limit: int) -> list[str]:
     return sorted(islice(group, limit) if limit > 0 else group)
 
 
-@dataclass(frozen=True, slots=True)
-class Policies(AclQuery):
+class Policies(Struct, AclQuery, frozen=True):
     """Query {id: PolicyRow} of all policies, or only of those whose ID or name is in `only`."""
 
     kind: ClassVar[str] = "acl.policies"
@@ -538,8 +527,7 @@ class Policies(AclQuery):
         return view.tables.policies.get(key)
 
 
-@dataclass(frozen=True, slots=True)
-class Roles(AclQuery):
+class Roles(Struct, AclQuery, frozen=True):
     """Query {id: RoleRow} of all roles, or only of those whose ID or name is in `only`.
 
     `linked_to` selects the roles that have the policy with this ID: at most `limit` of them, unless `limit` is 0.
@@ -560,8 +548,7 @@ class Roles(AclQuery):
         return view.tables.roles.get(key)
 
 
-@dataclass(frozen=True, slots=True)
-class Tokens(AclQuery):
+class Tokens(Struct, AclQuery, frozen=True):
     """Query {accessor: TokenRow} of all tokens, or only of those in `only`, without the hashes of their secrets.
 
     `linked_to` selects the tokens that have the policy or role with this ID: at most `limit` of them, unless `limit` is
@@ -587,8 +574,7 @@ class Tokens(AclQuery):
         return row._replace(hash="")
 
 
-@dataclass(frozen=True, slots=True)
-class AclIndex(PublicQuery, UnfilteredQuery):
+class AclIndex(Struct, PublicQuery, UnfilteredQuery, frozen=True):
     """Query {"": (index of the last change to any ACL object,)}, with which a token waits for a change of itself."""
 
     kind: ClassVar[str] = "acl.index"

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.acl.auth_method import SECRETS, TYPES, BadMethod, bind_variables, bound_name, check_binding, read_settings
 from rostra.server.state.access.acl import (
@@ -57,8 +58,7 @@ class BindingRow(NamedTuple):
     modify_index: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class SetMethod(AclCommand):
+class SetMethod(Struct, AclCommand, frozen=True):
     """Create or replace an auth method. `method` has the fields of MethodRow by name, without name and indexes."""
 
     kind: ClassVar[str] = "acl.set-method"
@@ -144,8 +144,7 @@ def token_name(method: MethodRow, claims: Mapping[str, str]) -> str:
     return bound_name(text, claims)[:TOKEN_NAME_CHARS_MAX]
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteMethod(AclCommand):
+class DeleteMethod(Struct, AclCommand, frozen=True):
     """Remove an auth method with its binding rules, and all tokens of its logins."""
 
     kind: ClassVar[str] = "acl.delete-method"
@@ -166,8 +165,7 @@ class DeleteMethod(AclCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class SetBinding(AclCommand):
+class SetBinding(Struct, AclCommand, frozen=True):
     """Create or replace a binding rule. `binding` has the fields of BindingRow by name, without id and indexes.
 
     If `exists` is set, the rule must exist and is replaced; it keeps its auth method.
@@ -219,8 +217,7 @@ class SetBinding(AclCommand):
         return row, method
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteBinding(AclCommand):
+class DeleteBinding(Struct, AclCommand, frozen=True):
     """Delete a binding rule. Tokens that logins created through it remain."""
 
     kind: ClassVar[str] = "acl.delete-binding"
@@ -233,8 +230,7 @@ class DeleteBinding(AclCommand):
         return tx.delete(tx.tables.bindings, self.id) is not None
 
 
-@dataclass(frozen=True, slots=True)
-class Methods(AclQuery):
+class Methods(Struct, AclQuery, frozen=True):
     """Query {name: MethodRow} of all auth methods, or only of those named in `only`."""
 
     kind: ClassVar[str] = "acl.methods"
@@ -250,8 +246,7 @@ class Methods(AclQuery):
         return row._replace(config={**(row.config or {}), **hidden}) if row is not None and hidden else row
 
 
-@dataclass(frozen=True, slots=True)
-class Bindings(AclQuery):
+class Bindings(Struct, AclQuery, frozen=True):
     """Query {id: BindingRow} of all binding rules, or only of those whose ID is in `only`."""
 
     kind: ClassVar[str] = "acl.bindings"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Annotated, ClassVar
+
+from msgspec import Struct
 
 from rostra.server.state.access.acl import TokenRow, delete_token, permissions_changed
 from rostra.server.state.engine.transaction import ServerCommand, Tx
@@ -29,8 +30,7 @@ def is_workload_token(token: TokenRow) -> bool:
     return all(template in _WORKLOAD_TEMPLATES for template, _, _ in token.identities)
 
 
-@dataclass(frozen=True, slots=True)
-class LocalizeTokens(ServerCommand):
+class LocalizeTokens(Struct, ServerCommand, frozen=True):
     """Make global tokens local, so that replication does not delete them. Their secrets stay valid."""
 
     kind: ClassVar[str] = "acl.localize-tokens"

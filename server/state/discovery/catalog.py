@@ -12,9 +12,10 @@ import re
 from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from itertools import chain
 from typing import Annotated, Any, ClassVar, NamedTuple, TypeVar
+
+from msgspec import Struct, field
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.gateways import GATEWAYS, MESH, TERMINATING
@@ -51,8 +52,7 @@ _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12
 R = TypeVar("R", NodeRow, ServiceRow, CheckRow)
 
 
-@dataclass(frozen=True, slots=True)
-class Register:
+class Register(Struct, frozen=True):
     """Atomically create or update a node, optionally with one service and any number of checks.
 
     `service` and `checks` are maps of the fields of ServiceRow and CheckRow by name, without node and indexes. `cas` is
@@ -212,8 +212,7 @@ class Register:
         return name
 
 
-@dataclass(frozen=True, slots=True)
-class Deregister:
+class Deregister(Struct, frozen=True):
     """Deregister a check, a service with its checks, or a whole node.
 
     The result is True even if the target does not exist. With `cas`, the result is False unless the target exists and
@@ -259,8 +258,7 @@ class Deregister:
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class Nodes(CatalogQuery):
+class Nodes(Struct, CatalogQuery, frozen=True):
     """Query {name: NodeRow} of all nodes, or of those with this metadata, one of these names, or this address.
 
     An older server ignores the fields.
@@ -289,8 +287,7 @@ class Nodes(CatalogQuery):
         return can.node_read(key)
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceNames(CatalogQuery):
+class ServiceNames(Struct, CatalogQuery, frozen=True):
     """Query {service name: (the sorted tags of all its instances,)}.
 
     If `with_tags` is False the tags are empty, but an older server ignores that field and includes them.
@@ -325,8 +322,7 @@ class ServiceNames(CatalogQuery):
 BARE_SERVICE_NAMES = ServiceNames(with_tags=False)
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceAddresses(CatalogQuery):
+class ServiceAddresses(Struct, CatalogQuery, frozen=True):
     """Query {(node, service id): (address, service name)} of the instances that have an address of their own."""
 
     kind: ClassVar[str] = "catalog.addresses"
@@ -343,8 +339,7 @@ class ServiceAddresses(CatalogQuery):
         return can.service_read(row[1]) and can.node_read(key[0])
 
 
-@dataclass(frozen=True, slots=True)
-class NodeServices(CatalogQuery):
+class NodeServices(Struct, CatalogQuery, frozen=True):
     """Query {("",): NodeRow, ("s", service id): ServiceRow}, empty when there is no such node."""
 
     kind: ClassVar[str] = "catalog.node"
@@ -384,8 +379,7 @@ MESH_GATEWAYS_SINCE = 5
 MESH_INSTANCES_KEY = "table:mesh-instances"
 
 
-@dataclass(frozen=True, slots=True)
-class Services(CatalogQuery):
+class Services(Struct, CatalogQuery, frozen=True):
     """Query {(node, service id): ServiceRow} of all services, or of those on nodes with this metadata.
 
     With `only_tags`, a row is (service name, tags). An older server ignores both fields.
@@ -421,8 +415,7 @@ class CountsRow(NamedTuple):
     by_category: dict[str, int]  # of instances: see `categories_of`
 
 
-@dataclass(frozen=True, slots=True)
-class CatalogCounts(CatalogQuery):
+class CatalogCounts(Struct, CatalogQuery, frozen=True):
     """Query {"": CountsRow} of the whole catalog. Only a caller who may read all nodes and services sees the row."""
 
     kind: ClassVar[str] = "catalog.counts"

@@ -7,8 +7,9 @@ batches. A node's coordinate is deleted with the node.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.engine.cursors import scan
@@ -26,8 +27,7 @@ class CoordinateRow(NamedTuple):
     height: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
-class UpdateCoordinates(ServerCommand):
+class UpdateCoordinates(Struct, ServerCommand, frozen=True):
     """Store a batch of coordinates, each with the fields of CoordinateRow. Those of unknown nodes are skipped."""
 
     kind: ClassVar[str] = "coordinate.update"
@@ -44,8 +44,7 @@ class UpdateCoordinates(ServerCommand):
                 tx.invalidate("table:coordinates", _key(row))
 
 
-@dataclass(frozen=True, slots=True)
-class Coordinates(CatalogQuery):
+class Coordinates(Struct, CatalogQuery, frozen=True):
     """Query {node in lower case: CoordinateRow}, of `only` these nodes if given. An older server ignores that."""
 
     kind: ClassVar[str] = "coordinate.list"

@@ -6,8 +6,9 @@ An event may target only some nodes. Servers store its filters unchanged, and ag
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.engine.cursors import scan
@@ -30,8 +31,7 @@ class EventRow(NamedTuple):
     create_index: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class FireEvent:
+class FireEvent(Struct, frozen=True):
     """Fire a user event. `id` is generated before the command enters the Raft log."""
 
     kind: ClassVar[str] = "event.fire"
@@ -65,8 +65,7 @@ def add_event(tx: Tx, row: EventRow) -> None:
         tx.invalidate("table:events", oldest)
 
 
-@dataclass(frozen=True, slots=True)
-class Events(PublicQuery):
+class Events(Struct, PublicQuery, frozen=True):
     """Query {zero-padded index: EventRow} of the stored events, oldest first."""
 
     kind: ClassVar[str] = "event.list"

@@ -11,9 +11,9 @@ The field `node_meta` selects the rows on nodes with that metadata. An older ser
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from typing import ClassVar
 
+from msgspec import Struct
 from sortedcontainers import SortedSet
 
 from rostra.acl.authorizer import Authorizer
@@ -45,8 +45,7 @@ class CheckQuery:
         return can.node_read(row.node) and (not row.service_name or can.service_read(row.service_name))
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceInstances(InstanceQuery, CatalogQuery):
+class ServiceInstances(Struct, InstanceQuery, CatalogQuery, frozen=True):
     """Query {(node, service id): Instance} of the services called `name`."""
 
     kind: ClassVar[str] = "health.service"
@@ -68,8 +67,7 @@ class ServiceInstances(InstanceQuery, CatalogQuery):
         return _instance(tables, key, service)
 
 
-@dataclass(frozen=True, slots=True)
-class ConnectInstances(InstanceQuery, CatalogQuery):
+class ConnectInstances(Struct, InstanceQuery, CatalogQuery, frozen=True):
     """Query {(node, service id): Instance} of the instances that accept mesh connections for the service `name`."""
 
     kind: ClassVar[str] = "health.connect"
@@ -91,8 +89,7 @@ class ConnectInstances(InstanceQuery, CatalogQuery):
         return _instance(tables, key, service)
 
 
-@dataclass(frozen=True, slots=True)
-class NodeChecks(CheckQuery, CatalogQuery):
+class NodeChecks(Struct, CheckQuery, CatalogQuery, frozen=True):
     """Query {check id: CheckRow} of all checks on a node, including those of its services."""
 
     kind: ClassVar[str] = "health.node"
@@ -109,8 +106,7 @@ class NodeChecks(CheckQuery, CatalogQuery):
         return view.tables.checks.get((view.tables.node_name(self.node), key)) if type(key) is str else None
 
 
-@dataclass(frozen=True, slots=True)
-class Checks(CheckQuery, CatalogQuery):
+class Checks(Struct, CheckQuery, CatalogQuery, frozen=True):
     """Query {(node, check id): CheckRow} of all checks, or of those with this status."""
 
     kind: ClassVar[str] = "health.state"
@@ -137,8 +133,7 @@ class Checks(CheckQuery, CatalogQuery):
         return row if not self.node_meta or view.tables.node_has(row.node, self.node_meta) else None
 
 
-@dataclass(frozen=True, slots=True)
-class AilingChecks(CheckQuery, CatalogQuery):
+class AilingChecks(Struct, CheckQuery, CatalogQuery, frozen=True):
     """Query {(node, check id): CheckRow} of the checks that do not pass."""
 
     kind: ClassVar[str] = "health.ailing"

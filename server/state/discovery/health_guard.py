@@ -10,10 +10,10 @@ number of instances.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
 from itertools import chain
 from typing import Any, ClassVar
 
+from msgspec import Struct
 from sortedcontainers import SortedList, SortedSet
 
 from rostra.acl.authorizer import Authorizer
@@ -33,8 +33,7 @@ _GROUP_SIZE = 96
 SETTINGS_KEY = ("",)
 
 
-@dataclass(frozen=True, slots=True)
-class SetGuard(OperatorCommand):
+class SetGuard(Struct, OperatorCommand, frozen=True):
     """Change the health guard's settings. A field that is None keeps its current value.
 
     Failed instances that the guard already shows as passing remain so until the newly configured time window has
@@ -75,8 +74,7 @@ class SetGuard(OperatorCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class ReleaseGuard(OperatorCommand):
+class ReleaseGuard(Struct, OperatorCommand, frozen=True):
     """Show the true status of the failed instances that the health guard still shows as passing.
 
     This also forgets the recent failures, so they no longer count against the guard's limit. `service` restricts the
@@ -106,8 +104,7 @@ class ReleaseGuard(OperatorCommand):
         return held
 
 
-@dataclass(frozen=True, slots=True)
-class AgeLosses(ServerCommand):
+class AgeLosses(Struct, ServerCommand, frozen=True):
     """Expire the instance failures that the health guard recorded at or before the index `through`.
 
     The guard limits how many instances of a service may be shown as failing within a time window, and shows the excess
@@ -138,8 +135,7 @@ def _show_truth(tx: Tx, key: Pair) -> None:
         invalidate_instance(tx, service)
 
 
-@dataclass(frozen=True, slots=True)
-class GuardState(OperatorQuery):
+class GuardState(Struct, OperatorQuery, frozen=True):
     """Query the health guard's settings, and the failed instances that it shows as passing.
 
     The result is {("",): GuardRow, (node, service id): LossRow}.

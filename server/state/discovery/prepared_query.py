@@ -8,8 +8,9 @@ session is deleted with it.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Annotated, ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.access.acl import HIDDEN
@@ -51,8 +52,7 @@ class QueryRow(NamedTuple):
     peers: Annotated[tuple[str, ...], Since(5)] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class SetQuery:
+class SetQuery(Struct, frozen=True):
     """Create or replace a prepared query. `query` has the fields of QueryRow by name, without id and indexes.
 
     `id` is generated before the command enters the Raft log. If `exists` is set, the query must exist and is replaced.
@@ -87,8 +87,7 @@ class SetQuery:
         return row.id
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteQuery:
+class DeleteQuery(Struct, frozen=True):
     """Remove a query, which must exist."""
 
     kind: ClassVar[str] = "query.delete"
@@ -103,8 +102,7 @@ class DeleteQuery:
         _remove(tx, _existing(tx.tables, self.id).id)
 
 
-@dataclass(frozen=True, slots=True)
-class Queries(PublicQuery):
+class Queries(Struct, PublicQuery, frozen=True):
     """Query {id: QueryRow} of all prepared queries, or of `only` one. An older server ignores that."""
 
     kind: ClassVar[str] = "query.list"
@@ -123,8 +121,7 @@ class Queries(PublicQuery):
         return can.query_read(row.name)
 
 
-@dataclass(frozen=True, slots=True)
-class QueriesToRun(PublicQuery):
+class QueriesToRun(Struct, PublicQuery, frozen=True):
     """Query {id: QueryRow} of all prepared queries without their tokens, for agents to execute.
 
     This needs no permission. Permissions are checked on the instances that a prepared query returns.

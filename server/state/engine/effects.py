@@ -10,57 +10,51 @@ not change them. The classes are not frozen, because frozen instances take longe
 from __future__ import annotations
 
 from collections.abc import Sequence, Set
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
 
 if TYPE_CHECKING:
     from rostra.server.state.tables import Tables
 
 
-@dataclass(slots=True)
-class SessionCreated:
+class SessionCreated(Struct):
     """A session was created or imported. Its TTL timer starts."""
 
     session_id: str
 
 
-@dataclass(slots=True)
-class SessionRenewed:
+class SessionRenewed(Struct):
     """A session was renewed. Its TTL timer restarts."""
 
     session_id: str
 
 
-@dataclass(slots=True)
-class SessionEnded:
+class SessionEnded(Struct):
     """A session was destroyed or invalidated, or has expired."""
 
     session_id: str
 
 
-@dataclass(slots=True)
-class LockReleased:
+class LockReleased(Struct):
     """The session that held `key` has ended. Nobody may acquire the key for `delay_ms`."""
 
     key: str
     delay_ms: int
 
 
-@dataclass(slots=True)
-class TreeDeleted:
+class TreeDeleted(Struct):
     """Keys were deleted recursively. The store adds this to the timeline, and does not pass it on."""
 
     prefix: str
     key_count: int
 
 
-@dataclass(slots=True)
-class PermissionsChanged:
+class PermissionsChanged(Struct):
     """The permissions of some token may have changed."""
 
 
-@dataclass(slots=True)
-class NameBound:
+class NameBound(Struct):
     """A node name was bound to a key. `previous_key_hash` is "" if the name was free."""
 
     name: str
@@ -69,87 +63,73 @@ class NameBound:
     at_ms: int
 
 
-@dataclass(slots=True)
-class MemberRemoved:
+class MemberRemoved(Struct):
     """A node was removed from the member list."""
 
     name: str
 
 
-@dataclass(slots=True)
-class KeyRevoked:
+class KeyRevoked(Struct):
     """A node's key was revoked."""
 
     key_hash: str
 
 
-@dataclass(slots=True)
-class TrustChanged:
+class TrustChanged(Struct):
     """The CAs that the cluster trusts have changed."""
 
 
-@dataclass(slots=True)
-class JoinTokensChanged:
+class JoinTokensChanged(Struct):
     """The join tokens or link tokens have changed."""
 
 
-@dataclass(slots=True)
-class LinkChanged:
+class LinkChanged(Struct):
     """The link to a site was added, changed or removed."""
 
     name: str
 
 
-@dataclass(slots=True)
-class LinkIdentityChanged:
+class LinkIdentityChanged(Struct):
     """This site's link CA, or a server's address for links, has changed."""
 
 
-@dataclass(slots=True)
-class WantedImportsChanged:
+class WantedImportsChanged(Struct):
     """The services to import from `site` have changed."""
 
     site: str
 
 
-@dataclass(slots=True)
-class PrimaryChanged:
+class PrimaryChanged(Struct):
     """This site's primary has changed, or the position of the primary's data that it accepts."""
 
 
-@dataclass(slots=True)
-class HandoverChanged:
+class HandoverChanged(Struct):
     """The primary has begun to hand its role over to another site."""
 
 
-@dataclass(slots=True)
-class OverridesChanged:
+class OverridesChanged(Struct):
     """The local overrides have changed."""
 
 
-@dataclass(slots=True)
-class MigrationBegun:
+class MigrationBegun(Struct):
     """A live migration from Consul has begun."""
 
 
-@dataclass(slots=True)
-class BecameHome:
+class BecameHome(Struct):
     """A live migration has moved keys and sessions to this cluster. All session timers restart."""
 
     #: Each key that is in a lock-delay, with the milliseconds that are left.
     lock_delays: tuple[tuple[str, int], ...]
 
 
-@dataclass(slots=True)
-class LeaderChecksum:
+class LeaderChecksum(Struct):
     """The leader's checksum of the state at `index`. The store compares it with its own, and does not pass it on."""
 
     index: int
     checksum: int
 
 
-@dataclass(slots=True)
-class StateDiffers:
+class StateDiffers(Struct):
     """This server's state at `index` differs from the leader's."""
 
     index: int
@@ -157,20 +137,17 @@ class StateDiffers:
     own_checksum: int
 
 
-@dataclass(slots=True)
-class StateReplaced:
+class StateReplaced(Struct):
     """A command has replaced the state. If `previous` is still the store's tables, it has only raised the index."""
 
     previous: Tables
 
 
-@dataclass(slots=True)
-class SnapshotAdopted:
+class SnapshotAdopted(Struct):
     """A Raft snapshot has replaced the state. No command causes this effect, and it is published alone."""
 
 
-@dataclass(slots=True)
-class Defect:
+class Defect(Struct):
     """A part has raised an unexpected exception at the command with `index`. The store adds this after any rollback."""
 
     part: str

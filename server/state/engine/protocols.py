@@ -1,7 +1,7 @@
 """The `Command` and `Query` protocols, the interfaces of writes to and reads of the replicated state.
 
 They are generic, so that a caller knows the type of a command's result or of a query's rows. Commands and queries are
-frozen dataclasses that match these protocols without inheriting from them. Their fields are encoded by name, both in
+frozen `Struct`s that match these protocols without inheriting from them. Their fields are encoded by name, both in
 RPCs and in the Raft log (`wire/codec.py`).
 """
 

@@ -18,11 +18,11 @@ Each chunk is a msgpack array. The chunks come in this order:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Protocol
 
 import msgpack
+from msgspec import Struct, field
 
 from rostra.server.state.engine.dedup import Clients
 from rostra.server.state.engine.resource import K, R, Table
@@ -79,8 +79,7 @@ def capture(store: State) -> Iterator[bytes | None]:
     yield _pack(("end",))
 
 
-@dataclass(frozen=True, slots=True)
-class Dump:
+class Dump(Struct, frozen=True):
     """A backup of the users' data at `index`. Rows are immutable, so `chunks` yields the same bytes on every call."""
 
     index: int

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.chain import Options, compile_chain
@@ -34,8 +35,7 @@ def local_targets(tables: Lookups, service: str) -> set[str]:
     return found - {NEVER_EXPORTED}
 
 
-@dataclass(frozen=True, slots=True)
-class ExportedPeers(UnfilteredQuery):
+class ExportedPeers(Struct, UnfilteredQuery, frozen=True):
     """Query {site: (site,)} of the linked sites to which `service` is exported, or an exported service's chain leads.
 
     A service's proxy refuses the callers of any other peer, whatever the intentions say. A federated datacenter needs

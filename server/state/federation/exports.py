@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from itertools import chain
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.engine.cursors import scan, scan_group
@@ -75,8 +76,7 @@ def _is_ordinary(tables: Tables, name: str) -> bool:
     return bool(instances and name.lower() != NEVER_EXPORTED and not tables.services.rows[instances[0]].kind)
 
 
-@dataclass(frozen=True, slots=True)
-class Exports(UnfilteredQuery):
+class Exports(Struct, UnfilteredQuery, frozen=True):
     """Query the entry's items as (name, peers) under the key "", and {name: ()} of the services that "*" covers."""
 
     kind: ClassVar[str] = "exports.list"

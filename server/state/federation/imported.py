@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Any, ClassVar, NamedTuple, cast
 from zlib import crc32
 
 import msgpack
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.discovery.health import Instance, InstanceQuery, sees_instance
@@ -124,8 +124,7 @@ class ImportStatus(NamedTuple):
 # -- commands ---------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimImports(ServerCommand):
+class ClaimImports(Struct, ServerCommand, frozen=True):
     """Make `stream` the only one that may write the imports from a site, so that a previous leader no longer can."""
 
     kind: ClassVar[str] = "imports.claim"
@@ -144,8 +143,7 @@ class ClaimImports(ServerCommand):
         _put_status(tx, (old or ImportStatusRow(self.site))._replace(stream=self.stream))
 
 
-@dataclass(frozen=True, slots=True)
-class StoreImports(ServerCommand):
+class StoreImports(Struct, ServerCommand, frozen=True):
     """Delete and store rows of a site. Each of `rows` is a `Place` followed by the row's data and digest."""
 
     kind: ClassVar[str] = "imports.store"
@@ -172,8 +170,7 @@ class StoreImports(ServerCommand):
             tx.tables.invalidate_peer_queries(tx, old, row)
 
 
-@dataclass(frozen=True, slots=True)
-class SetImportStatus(ServerCommand):
+class SetImportStatus(Struct, ServerCommand, frozen=True):
     """Record the state of a site's imports. A `confirmed_ms` of 0 keeps the stored time."""
 
     kind: ClassVar[str] = "imports.status"
@@ -192,8 +189,7 @@ class SetImportStatus(ServerCommand):
             _put_status(tx, ImportStatusRow(self.site, old.stream, confirmed_ms, *state))
 
 
-@dataclass(frozen=True, slots=True)
-class PurgeImports(ServerCommand):
+class PurgeImports(Struct, ServerCommand, frozen=True):
     """Delete some of the invisible rows that a removed link has left behind."""
 
     kind: ClassVar[str] = "imports.purge"
@@ -208,8 +204,7 @@ class PurgeImports(ServerCommand):
                 tx.delete(tables.imported, key)
 
 
-@dataclass(frozen=True, slots=True)
-class WantImports(ServerCommand):
+class WantImports(Struct, ServerCommand, frozen=True):
     """Add and remove services, by lower-case name, that this site wants from a federated datacenter."""
 
     kind: ClassVar[str] = "imports.want"
@@ -267,8 +262,7 @@ def watch_key_of(names: tuple[str, ...]) -> str:
 # -- queries ----------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class ImportedInstances(PublicQuery):
+class ImportedInstances(Struct, PublicQuery, frozen=True):
     """Query {(node, service id): Instance} of a service of another site, as `ServiceInstances` does for a local one.
 
     With `connect`, query its mesh endpoints, as `ConnectInstances` does. These include the site's terminating gateways
@@ -293,8 +287,7 @@ class ImportedInstances(PublicQuery):
         return self.site, CONNECT if self.connect else SERVICE, self.service.lower()
 
 
-@dataclass(frozen=True, slots=True)
-class ImportedGateways(InstanceQuery, PublicQuery):
+class ImportedGateways(Struct, InstanceQuery, PublicQuery, frozen=True):
     """Query {(node, service id): Instance} of another site's mesh gateways, with their tagged addresses."""
 
     kind: ClassVar[str] = "imports.gateways"
@@ -307,8 +300,7 @@ class ImportedGateways(InstanceQuery, PublicQuery):
         return instance_of(_row(view, (self.site, GATEWAYS, ""), key))
 
 
-@dataclass(frozen=True, slots=True)
-class ImportedChain(PublicQuery):
+class ImportedChain(Struct, PublicQuery, frozen=True):
     """Query the entries of the discovery chain of a service that a peer exports, as `ChainEntries` gives them.
 
     No entry names a datacenter or a peer, so every target of the chain is a service of that site.
@@ -329,8 +321,7 @@ class ImportedChain(PublicQuery):
         return can.service_read(self.service)
 
 
-@dataclass(frozen=True, slots=True)
-class ImportedServices(PublicQuery):
+class ImportedServices(Struct, PublicQuery, frozen=True):
     """Query {(site, lower-case name): ImportedService} of the imported and wanted services, of one site or of all.
 
     With `site` and `service`, the result has exactly that row, even if the service is neither imported nor wanted.
@@ -375,8 +366,7 @@ class ImportedServices(PublicQuery):
         return can.service_read(row.service)
 
 
-@dataclass(frozen=True, slots=True)
-class ImportStatuses(PublicQuery, UnfilteredQuery):
+class ImportStatuses(Struct, PublicQuery, UnfilteredQuery, frozen=True):
     """Query {site: ImportStatus}: whether the imports from each site are current, and if not, since when and why."""
 
     kind: ClassVar[str] = "imports.status"

@@ -6,8 +6,9 @@ That setting makes only a new, empty cluster a secondary. A cluster is independe
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar
+
+from msgspec import Struct
 
 from rostra.server.state.engine.effects import PrimaryChanged
 from rostra.server.state.engine.resource import Resource, Table
@@ -62,8 +63,7 @@ def _predates_links(tables: Tables) -> bool:
     return ca is not None and ca.create_index < tables.cluster.rows[""].modify_index
 
 
-@dataclass(frozen=True, slots=True)
-class ForgetPrimary(ServerCommand):
+class ForgetPrimary(Struct, ServerCommand, frozen=True):
     """Forget a primary that was taken from `primary_datacenter`, unless this site has replicated from it."""
 
     kind: ClassVar[str] = "primary.forget"

@@ -15,8 +15,9 @@ A secondary accepts changes only from a primary whose data supersedes the second
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Annotated, ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.mesh.entries import KINDS
 from rostra.server.state.engine.effects import PrimaryChanged
@@ -162,8 +163,7 @@ def record_first_lineage(tx: Tx) -> None:
         tx.put(tx.tables.lineage, "", LineageRow((writer, index), ((writer, 0, index, None),)))
 
 
-@dataclass(frozen=True, slots=True)
-class AcceptPosition(ServerCommand):
+class AcceptPosition(Struct, ServerCommand, frozen=True):
     """Record an operator's consent that the data at `position` replaces this site's data, which has this digest."""
 
     kind: ClassVar[str] = "lineage.accept"
@@ -177,8 +177,7 @@ class AcceptPosition(ServerCommand):
         tx.effect(PrimaryChanged())
 
 
-@dataclass(frozen=True, slots=True)
-class MarkForked(ServerCommand):
+class MarkForked(Struct, ServerCommand, frozen=True):
     """Set `Lineage.is_forked`, if this secondary is still at `position`."""
 
     kind: ClassVar[str] = "lineage.forked"

@@ -6,8 +6,9 @@ The rows are in the Raft log, so a restart forgets no site. Only servers write t
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.cursors import scan
 from rostra.server.state.engine.effects import LinkChanged
@@ -95,8 +96,7 @@ def by_round_trip(links: Iterable[LinkRow]) -> list[LinkRow]:
     return sorted((row for row in links if row.is_datacenter), key=lambda row: (not row.rtt_us, row.rtt_us, row.name))
 
 
-@dataclass(frozen=True, slots=True)
-class SetLink(ServerCommand):
+class SetLink(Struct, ServerCommand, frozen=True):
     """Create the link `name`, or change some fields of it. `link` has fields of `LinkRow`.
 
     With `exists`, a link that has been removed meanwhile is not created again. With `cas`, the link must also still
@@ -124,8 +124,7 @@ class SetLink(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteLink(ServerCommand):
+class DeleteLink(Struct, ServerCommand, frozen=True):
     """Remove a link."""
 
     kind: ClassVar[str] = "link.delete"
@@ -181,8 +180,7 @@ def _changed(tx: Tx, name: str) -> None:
         tx.tables.forget_trust(tx, name)
 
 
-@dataclass(frozen=True, slots=True)
-class Links(PublicQuery, UnfilteredQuery):
+class Links(Struct, PublicQuery, UnfilteredQuery, frozen=True):
     """Query {name: LinkRow} of all links.
 
     It needs no permission, because every agent needs the names to route requests, and Consul lists datacenters and

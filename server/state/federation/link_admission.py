@@ -7,8 +7,9 @@ only the certificate of a link token's CA, never the token's secret.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.effects import JoinTokensChanged
 from rostra.server.state.engine.lookups import Lookups
@@ -69,8 +70,7 @@ class LinkOriginRow(NamedTuple):
     removed_index: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class SetLinkToken(ServerCommand):
+class SetLinkToken(Struct, ServerCommand, frozen=True):
     """Create a link token and its pending link. It replaces an earlier token, or a link that was never accepted."""
 
     kind: ClassVar[str] = "link-token.set"
@@ -93,8 +93,7 @@ class SetLinkToken(ServerCommand):
         tx.effect(JoinTokensChanged())
 
 
-@dataclass(frozen=True, slots=True)
-class UseLinkToken(ServerCommand):
+class UseLinkToken(Struct, ServerCommand, frozen=True):
     """Accept the site that presents a link token. `link` has fields of `LinkRow`.
 
     The same cluster may repeat this until the token expires. A repetition changes nothing, so whoever finds a used
@@ -134,8 +133,7 @@ class UseLinkToken(ServerCommand):
         return token
 
 
-@dataclass(frozen=True, slots=True)
-class AdmitLink(ServerCommand):
+class AdmitLink(Struct, ServerCommand, frozen=True):
     """Record a site that this one has asked for a link, that has asked this one, or that a third site has introduced.
 
     `link` has fields of `LinkRow`. Unless `is_accepted`, a new link waits for an operator, and an accepted link does
@@ -197,8 +195,7 @@ class AdmitLink(ServerCommand):
         return WAITING, new._replace(state=WAITING, reason=f"{who}: run `rostra link accept {name}`")
 
 
-@dataclass(frozen=True, slots=True)
-class AcceptLink(ServerCommand):
+class AcceptLink(Struct, ServerCommand, frozen=True):
     """Accept a waiting link. An accepted link stays as it is."""
 
     kind: ClassVar[str] = "link.accept"
@@ -214,8 +211,7 @@ class AcceptLink(ServerCommand):
             raise Conflict(f"the link to {self.name} is {row.state}; only a waiting link can be accepted")
 
 
-@dataclass(frozen=True, slots=True)
-class RemoveLink(ServerCommand):
+class RemoveLink(Struct, ServerCommand, frozen=True):
     """Remove a link and its token, and remember the removal."""
 
     kind: ClassVar[str] = "link.remove"

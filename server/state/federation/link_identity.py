@@ -5,8 +5,9 @@ Both tables are empty until the first link is made. `runtime/tls/link_ca.py` exp
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.effects import LinkIdentityChanged
 from rostra.server.state.engine.resource import Resource, Table
@@ -26,8 +27,7 @@ class LinkCaRow(NamedTuple):
     cluster_ca: str  # the hash of the cluster CA at its creation; a rotation of that CA replaces the link CA too
 
 
-@dataclass(frozen=True, slots=True)
-class SetLinkCa(ServerCommand):
+class SetLinkCa(Struct, ServerCommand, frozen=True):
     """Create the link CA, or replace the one whose certificate is `previous_pem`."""
 
     kind: ClassVar[str] = "link.set-ca"
@@ -49,8 +49,7 @@ class SetLinkCa(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class SetWanAddress(ServerCommand):
+class SetWanAddress(Struct, ServerCommand, frozen=True):
     """Record the address at which other sites reach the server `name`. "" means its address within this site."""
 
     kind: ClassVar[str] = "link.set-wan-address"

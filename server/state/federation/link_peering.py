@@ -7,8 +7,9 @@ A peering is a `LinkRow` and a `PeeringRow`. The latter has what Consul's API ad
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.engine.effects import JoinTokensChanged
@@ -44,8 +45,7 @@ class PeeringRow(NamedTuple):
     modify_index: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class SetPeeringToken(ServerCommand):
+class SetPeeringToken(Struct, ServerCommand, frozen=True):
     """Create a peering token, which replaces any earlier one. An established peering stays as it is.
 
     `id` is used if the peering is new.
@@ -82,8 +82,7 @@ class SetPeeringToken(ServerCommand):
         return peering.id
 
 
-@dataclass(frozen=True, slots=True)
-class UsePeeringToken(ServerCommand):
+class UsePeeringToken(Struct, ServerCommand, frozen=True):
     """Accept the cluster that presents a peering token. `link` has fields of `LinkRow`.
 
     The same cluster may repeat this, which changes nothing.
@@ -122,8 +121,7 @@ class UsePeeringToken(ServerCommand):
         return token
 
 
-@dataclass(frozen=True, slots=True)
-class EstablishPeering(ServerCommand):
+class EstablishPeering(Struct, ServerCommand, frozen=True):
     """Record the cluster that has accepted this site's use of its peering token. `id` is used if the peering is new."""
 
     kind: ClassVar[str] = "peering.establish"
@@ -144,8 +142,7 @@ class EstablishPeering(ServerCommand):
         forget_token(tx, self.name)
 
 
-@dataclass(frozen=True, slots=True)
-class DeletePeering(ServerCommand):
+class DeletePeering(Struct, ServerCommand, frozen=True):
     """Delete a peering and its token. A federated datacenter of that name is left alone."""
 
     kind: ClassVar[str] = "peering.delete"
@@ -219,8 +216,7 @@ def _put(tx: Tx, row: PeeringRow) -> None:
     tx.invalidate(WATCH_KEY, row.name)
 
 
-@dataclass(frozen=True, slots=True)
-class Peerings(UnfilteredQuery):
+class Peerings(Struct, UnfilteredQuery, frozen=True):
     """Query {name: (LinkRow, PeeringRow)} of all peerings."""
 
     kind: ClassVar[str] = "peering.list"

@@ -8,8 +8,9 @@ Only a recorded removal withdraws a link. A sponsor that is lost, or that does n
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.resource import Resource, Table
@@ -104,8 +105,7 @@ def _withdraw(tx: Tx, row: LinkRow) -> None:
     record_end(tx, row, sponsor)
 
 
-@dataclass(frozen=True, slots=True)
-class WithdrawLink(ServerCommand):
+class WithdrawLink(Struct, ServerCommand, frozen=True):
     """Remove an introduced link, if it still has this `create_index` and does not lead to this site's primary."""
 
     kind: ClassVar[str] = "link.withdraw"
@@ -124,8 +124,7 @@ class WithdrawLink(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class TerminateLink(ServerCommand):
+class TerminateLink(Struct, ServerCommand, frozen=True):
     """Record that an operator of the other site has removed a link, and withdraw the links that it sponsored."""
 
     kind: ClassVar[str] = "link.terminate"
@@ -146,8 +145,7 @@ class TerminateLink(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class AdoptLink(ServerCommand):
+class AdoptLink(Struct, ServerCommand, frozen=True):
     """Record that an operator has asked for a link that was already introduced, so that it is never withdrawn."""
 
     kind: ClassVar[str] = "link.adopt"

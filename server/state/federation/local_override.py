@@ -7,8 +7,9 @@ neither replication nor a snapshot restore replaces. `node/authorizers.py` enfor
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple, cast
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, split_source
@@ -55,8 +56,7 @@ class DenyRow(NamedTuple):
     create_index: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class BlockToken(AclCommand):
+class BlockToken(Struct, AclCommand, frozen=True):
     """Refuse a token at this site, until it is unblocked or deleted."""
 
     kind: ClassVar[str] = "override.block-token"
@@ -79,8 +79,7 @@ class BlockToken(AclCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class UnblockToken(AclCommand):
+class UnblockToken(Struct, AclCommand, frozen=True):
     """Accept a blocked token again."""
 
     kind: ClassVar[str] = "override.unblock-token"
@@ -95,8 +94,7 @@ class UnblockToken(AclCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class DropObsoleteBlocks(ServerCommand):
+class DropObsoleteBlocks(Struct, ServerCommand, frozen=True):
     """Remove the blocks of tokens that have been deleted."""
 
     kind: ClassVar[str] = "override.drop-obsolete"
@@ -108,8 +106,7 @@ class DropObsoleteBlocks(ServerCommand):
             _overrides_changed(tx)
 
 
-@dataclass(frozen=True, slots=True)
-class AddLocalDeny(IntentionCommand):
+class AddLocalDeny(Struct, IntentionCommand, frozen=True):
     """Deny connections from `source` to `destination` at this site, whatever the intentions say."""
 
     kind: ClassVar[str] = "override.deny"
@@ -132,8 +129,7 @@ class AddLocalDeny(IntentionCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class RemoveLocalDeny(IntentionCommand):
+class RemoveLocalDeny(Struct, IntentionCommand, frozen=True):
     """Remove a local deny, so that the intentions decide again."""
 
     kind: ClassVar[str] = "override.undeny"
@@ -150,8 +146,7 @@ class RemoveLocalDeny(IntentionCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class LocalOverrides(PublicQuery):
+class LocalOverrides(Struct, PublicQuery, frozen=True):
     """Query {(TOKEN, accessor): BlockRow} and {(INTENTION, source, destination): DenyRow} of this site.
 
     A block is visible with `acl:read`, and a deny with the permission to read the intentions of its destination.

@@ -6,8 +6,9 @@ Each query covers all services, so that the number of a gateway's watches does n
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.gateways import TERMINATING
@@ -31,8 +32,7 @@ from rostra.server.state.mesh.config_entry import EXPORTS_KEY, ROUTING_KINDS, fi
 from rostra.wire.errors import Conflict
 
 
-@dataclass(frozen=True, slots=True)
-class MeshGateways(InstanceQuery, PublicQuery):
+class MeshGateways(Struct, InstanceQuery, PublicQuery, frozen=True):
     """Query {(node, service id): Instance} of the services of the kind mesh-gateway."""
 
     kind: ClassVar[str] = "gateway.mesh"
@@ -46,8 +46,7 @@ class MeshGateways(InstanceQuery, PublicQuery):
         return ServiceInstances(service.name).row(view, key) if service and service.kind == MESH_GATEWAY else None
 
 
-@dataclass(frozen=True, slots=True)
-class MeshInstances(InstanceQuery, PublicQuery):
+class MeshInstances(Struct, InstanceQuery, PublicQuery, frozen=True):
     """Query {(node, service id): Instance} of all sidecars, native instances and terminating gateways."""
 
     kind: ClassVar[str] = "mesh-gateway.instances"
@@ -79,8 +78,7 @@ class SiteExportsRow(NamedTuple):
     names: tuple[str, ...]  # the services that are exported to it, in lower case; "*" is every service
 
 
-@dataclass(frozen=True, slots=True)
-class SiteExports(UnfilteredQuery):
+class SiteExports(Struct, UnfilteredQuery, frozen=True):
     """Query {site: SiteExportsRow} of the accepted links, or where the chains of exported services lead.
 
     With `targets`, the result is {("targets", name): its chain's services} for each exported service with a router,

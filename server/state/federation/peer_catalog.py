@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
 from itertools import chain
 from typing import ClassVar
 
+from msgspec import Struct, field
 from sortedcontainers import SortedDict
 
 from rostra.acl.authorizer import Authorizer
@@ -34,8 +34,7 @@ _NODES, _NAMES, _INSTANCES, _CHECKS = (f"table:peer-{what}" for what in ("nodes"
 _CHECK_SUFFIX = f":{OVERALL_CHECK}"
 
 
-@dataclass(slots=True)
-class _Index:
+class _Index(Struct):
     """The indexes of one site's imported instances."""
 
     #: Node name in lower case -> service ID -> the keys of its rows. A valid catalog has one such row.
@@ -46,8 +45,7 @@ class _Index:
     tags: SortedDict = field(default_factory=SortedDict)
 
 
-@dataclass(frozen=True, slots=True)
-class PeerQuery(PublicQuery):
+class PeerQuery(Struct, PublicQuery, frozen=True):
     """Base class of the queries of one peer's catalog."""
 
     peer: str
@@ -78,8 +76,7 @@ class PeerQuery(PublicQuery):
         return instance[2][0] if instance is not None and instance[2] else None
 
 
-@dataclass(frozen=True, slots=True)
-class PeerInstances(PeerQuery):
+class PeerInstances(PeerQuery, frozen=True):
     """Query a peer's service as `ServiceInstances` does, or with `connect` as `ConnectInstances` does."""
 
     kind: ClassVar[str] = "peer.instances"
@@ -99,8 +96,7 @@ class PeerInstances(PeerQuery):
         return can.service_read(self.name) and sees_instance(can, row)
 
 
-@dataclass(frozen=True, slots=True)
-class PeerServiceNames(PeerQuery):
+class PeerServiceNames(PeerQuery, frozen=True):
     """Query a peer's catalog as `ServiceNames` does."""
 
     kind: ClassVar[str] = "peer.names"
@@ -119,8 +115,7 @@ class PeerServiceNames(PeerQuery):
         return can.service_read(key)
 
 
-@dataclass(frozen=True, slots=True)
-class PeerNodes(PeerQuery):
+class PeerNodes(PeerQuery, frozen=True):
     """Query the nodes of a peer's exported instances as `Nodes` does, but with keys in lower case."""
 
     kind: ClassVar[str] = "peer.nodes"
@@ -135,8 +130,7 @@ class PeerNodes(PeerQuery):
         return can.node_read(row.name)
 
 
-@dataclass(frozen=True, slots=True)
-class PeerServices(PeerQuery):
+class PeerServices(PeerQuery, frozen=True):
     """Query a peer's catalog as `Services` does, but with node names in lower case in the keys."""
 
     kind: ClassVar[str] = "peer.services"
@@ -152,8 +146,7 @@ class PeerServices(PeerQuery):
         return can.service_read(row.name) and can.node_read(row.node)
 
 
-@dataclass(frozen=True, slots=True)
-class PeerChecks(CheckQuery, PeerQuery):
+class PeerChecks(CheckQuery, PeerQuery, frozen=True):
     """Query a peer's catalog as `Checks` does, but with node names in lower case in the keys."""
 
     kind: ClassVar[str] = "peer.checks"
@@ -165,8 +158,7 @@ class PeerChecks(CheckQuery, PeerQuery):
         return self.check(view, *key)
 
 
-@dataclass(frozen=True, slots=True)
-class PeerNodeServices(PeerQuery):
+class PeerNodeServices(PeerQuery, frozen=True):
     """Query a peer's node as `NodeServices` does."""
 
     kind: ClassVar[str] = "peer.node"
@@ -188,8 +180,7 @@ class PeerNodeServices(PeerQuery):
         return can.node_read(row.node) and can.service_read(row.name)
 
 
-@dataclass(frozen=True, slots=True)
-class PeerNodeChecks(CheckQuery, PeerQuery):
+class PeerNodeChecks(CheckQuery, PeerQuery, frozen=True):
     """Query a peer's node as `NodeChecks` does."""
 
     kind: ClassVar[str] = "peer.node-checks"

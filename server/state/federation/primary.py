@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.effects import PrimaryChanged
 from rostra.server.state.engine.lookups import Lookups
@@ -63,8 +64,7 @@ def is_site_entry(kind: object) -> bool:
     return kind in ("inline-certificate", "exported-services")
 
 
-@dataclass(frozen=True, slots=True)
-class SetPrimary(ServerCommand):
+class SetPrimary(Struct, ServerCommand, frozen=True):
     """Record the primary that this site recognizes. With `if_unset`, an existing record stays."""
 
     kind: ClassVar[str] = "primary.set"
@@ -86,8 +86,7 @@ def put_primary(tx: Tx, row: PrimaryRow) -> None:
         tx.effect(PrimaryChanged())
 
 
-@dataclass(frozen=True, slots=True)
-class Primary(PublicQuery, UnfilteredQuery):
+class Primary(Struct, PublicQuery, UnfilteredQuery, frozen=True):
     """Query {"": PrimaryRow}, which is empty at an independent site."""
 
     kind: ClassVar[str] = "primary.get"

@@ -6,8 +6,9 @@ its leader appends none behind `HandOver`. That command steps down only if the s
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Annotated, ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.access.workload_tokens import LocalizeTokens
 from rostra.server.state.engine.effects import HandoverChanged
@@ -35,8 +36,7 @@ class HandoverRow(NamedTuple):
     suspension: int
 
 
-@dataclass(frozen=True, slots=True)
-class ChangePrimary(ServerCommand):
+class ChangePrimary(Struct, ServerCommand, frozen=True):
     """Recognize another primary, if the site's `PrimaryRow` is still `expected`. An empty `expected` means no row.
 
     If this site becomes the primary, `discarded` has the newer states of other sites that the operator has given up.
@@ -59,8 +59,7 @@ class ChangePrimary(ServerCommand):
         return tx.tables.primary.get("") == new
 
 
-@dataclass(frozen=True, slots=True)
-class SuspendWrites(ServerCommand):
+class SuspendWrites(Struct, ServerCommand, frozen=True):
     """Begin or prolong a handover to `successor`, if this site is the primary of this epoch."""
 
     kind: ClassVar[str] = "primary.suspend-writes"
@@ -79,8 +78,7 @@ class SuspendWrites(ServerCommand):
         return tx.index
 
 
-@dataclass(frozen=True, slots=True)
-class ResumeWrites(ServerCommand):
+class ResumeWrites(Struct, ServerCommand, frozen=True):
     """Abandon the handover that began at the index `suspension`."""
 
     kind: ClassVar[str] = "primary.resume-writes"
@@ -93,8 +91,7 @@ class ResumeWrites(ServerCommand):
         return row is not None and row.suspension == self.suspension and tx.delete(tx.tables.handover, "") is not None
 
 
-@dataclass(frozen=True, slots=True)
-class HandOver(ServerCommand):
+class HandOver(Struct, ServerCommand, frozen=True):
     """Follow the successor of the handover `suspension` in the next epoch, if `stored` covers every change.
 
     `stored` is this site's index up to which the successor has replicated.

@@ -10,10 +10,10 @@ The leader validates the rows before it proposes them (`server/federation/replic
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, NamedTuple
 
 import msgpack
+from msgspec import Struct
 
 from rostra.mesh.entries import INTENTIONS
 from rostra.server.state.access.acl import HashKeyRow, PolicyRow, RoleRow, TokenRow, delete_token, permissions_changed
@@ -98,8 +98,7 @@ def is_claimed(tables: Lookups, stream: str) -> bool:
     return row is not None and row.stream == stream and row.primary == tables.primary.get("")
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimStream(ServerCommand):
+class ClaimStream(Struct, ServerCommand, frozen=True):
     """Make `stream` the only one that may write, and discard the chunks that an earlier one has staged."""
 
     kind: ClassVar[str] = "replication.claim"
@@ -119,8 +118,7 @@ class ClaimStream(ServerCommand):
         tx.put(tables.replication, "", ReplicationRow(self.stream, primary, index, old.at_ms))
 
 
-@dataclass(frozen=True, slots=True)
-class StageReplicated(ServerCommand):
+class StageReplicated(Struct, ServerCommand, frozen=True):
     """Stage chunk `number` of a transaction that is too large for one command. It has no effect yet."""
 
     kind: ClassVar[str] = "replication.stage"
@@ -137,8 +135,7 @@ class StageReplicated(ServerCommand):
         tx.put(staged, self.number, self.changes)
 
 
-@dataclass(frozen=True, slots=True)
-class ApplyReplicated(ServerCommand):
+class ApplyReplicated(Struct, ServerCommand, frozen=True):
     """Apply `staged` staged chunks and then `changes`, as one transaction.
 
     `index` is the primary's index if this command completes a batch, or else 0. A secondary that has never reached
@@ -189,8 +186,7 @@ class ApplyReplicated(ServerCommand):
             raise Conflict("the staged chunks of this transaction are incomplete")
 
 
-@dataclass(frozen=True, slots=True)
-class ConfirmCopy(ServerCommand):
+class ConfirmCopy(Struct, ServerCommand, frozen=True):
     """Record that this secondary's data was still that of `primary` at its `index`, at the time `confirmed_ms`.
 
     An idle stream writes nothing, so the leader proposes this when the stream ends, and before a handover.

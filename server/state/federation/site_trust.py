@@ -7,10 +7,11 @@ omits them and a restore leaves them in place.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
 from typing import Annotated, ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.cursors import scan
 from rostra.server.state.engine.lookups import Lookups
@@ -67,8 +68,7 @@ def fingerprint_of(root_pem: str) -> str:
     return sha256("".join(root_pem.split()).encode()).hexdigest()[:32]
 
 
-@dataclass(frozen=True, slots=True)
-class SetSiteTrust(ServerCommand):
+class SetSiteTrust(Struct, ServerCommand, frozen=True):
     """Store a site's trust bundle, if the link is accepted and still leads to the cluster `cluster_id`.
 
     The first trust domain is pinned until the link ends, because Envoy drains inbound connections when one changes.
@@ -108,8 +108,7 @@ class SetSiteTrust(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class SetSiteReport(ServerCommand):
+class SetSiteReport(Struct, ServerCommand, frozen=True):
     """Store the `SiteReportRow` with the fields `report`, if the link is accepted and leads to `cluster_id`."""
 
     kind: ClassVar[str] = "site-trust.report"
@@ -125,8 +124,7 @@ class SetSiteReport(ServerCommand):
             tx.put(tx.tables.site_reports, self.site, decode_row(SiteReportRow, self.report, "report", site=self.site))
 
 
-@dataclass(frozen=True, slots=True)
-class ReportSiteRoots(ServerCommand):
+class ReportSiteRoots(Struct, ServerCommand, frozen=True):
     """Store a node's `NodeSiteRootsRow`."""
 
     kind: ClassVar[str] = "site-trust.node"
@@ -153,8 +151,7 @@ def _changed(tx: Tx, site: str) -> None:
         tx.delete(tx.tables.node_site_roots, node)
 
 
-@dataclass(frozen=True, slots=True)
-class SiteTrusts(PublicQuery, UnfilteredQuery):
+class SiteTrusts(Struct, PublicQuery, UnfilteredQuery, frozen=True):
     """Query {site: SiteTrustRow} of the accepted links. No two rows have the same trust domain, and none has ours."""
 
     kind: ClassVar[str] = "site-trust.list"

@@ -7,8 +7,9 @@ can repeat after such a loss, so a term is identified by its time instead. `line
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar
+
+from msgspec import Struct
 
 from rostra.server.state.engine.transaction import ServerCommand, Tx
 from rostra.server.state.federation.lineage import TERMS_LEVEL, TERMS_MAX, lineage_of, stored_lineage, writer_of
@@ -16,8 +17,7 @@ from rostra.server.state.federation.primary import followed
 from rostra.server.state.federation.replication import REPLICATED, is_replicated, table_of
 
 
-@dataclass(frozen=True, slots=True)
-class BeginTerm(ServerCommand):
+class BeginTerm(Struct, ServerCommand, frozen=True):
     """Begin a term. A primary's leader appends this before its first write that secondaries may replicate."""
 
     kind: ClassVar[str] = "lineage.begin-term"

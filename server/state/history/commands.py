@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Annotated, ClassVar
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.engine.transaction import PART_ROWS, Leader, OperatorCommand, ServerCommand, Tables, Tx
@@ -27,8 +29,7 @@ PREFIXES_MAX = 64
 PREFIX_CHARS_MAX = 512
 
 
-@dataclass(frozen=True, slots=True)
-class BeginHistory(ServerCommand):
+class BeginHistory(Struct, ServerCommand, frozen=True):
     """Start to record entries, intentions and policies. The leader proposes this once all servers support it."""
 
     kind: ClassVar[str] = "history.begin"
@@ -39,8 +40,7 @@ class BeginHistory(ServerCommand):
             _add_scope(tx, kind, "")
 
 
-@dataclass(frozen=True, slots=True)
-class EnableHistory:
+class EnableHistory(Struct, frozen=True):
     """Record the changes of all keys with this prefix from now on."""
 
     kind: ClassVar[str] = "history.enable"
@@ -68,8 +68,7 @@ def _add_scope(tx: Tx, kind: str, prefix: str) -> bool:
     return True
 
 
-@dataclass(frozen=True, slots=True)
-class DisableHistory:
+class DisableHistory(Struct, frozen=True):
     """Stop recording a prefix, and delete the versions of the keys that no other prefix covers."""
 
     kind: ClassVar[str] = "history.disable"
@@ -98,8 +97,7 @@ class DisableHistory:
         return not self.prefix.startswith(tables.history_prefixes)
 
 
-@dataclass(frozen=True, slots=True)
-class SetHistoryLimits(OperatorCommand):
+class SetHistoryLimits(Struct, OperatorCommand, frozen=True):
     """Change the fields of `LimitsRow` that are not None."""
 
     kind: ClassVar[str] = "history.limits"
@@ -117,8 +115,7 @@ class SetHistoryLimits(OperatorCommand):
         tx.invalidate(WATCH_KEY)
 
 
-@dataclass(frozen=True, slots=True)
-class PruneHistory(ServerCommand):
+class PruneHistory(Struct, ServerCommand, frozen=True):
     """Delete a kind's oldest versions while they exceed `size_bytes`, or were replaced before `before_ms`."""
 
     kind: ClassVar[str] = "history.prune"
@@ -145,8 +142,7 @@ class PruneHistory(ServerCommand):
         tx.left = True if len(pruned) == PART_ROWS else None
 
 
-@dataclass(frozen=True, slots=True)
-class PurgeVersions(Selection):
+class PurgeVersions(Selection, frozen=True):
     """Erase the values of the selected objects' earlier versions, or only of those written at the index `version`.
 
     The rows stay, so that the history still shows the changes, and a rollback to such a version is refused. Without

@@ -7,8 +7,9 @@ other writes continue.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.engine.cursors import merge, scan_prefix
@@ -64,9 +65,7 @@ class UsageRow(NamedTuple):
     size_bytes: int
 
 
-class _SelectionQuery(Selection):
-    __slots__ = ()
-
+class _SelectionQuery(Selection, frozen=True):
     def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return self.may_read(can)
 
@@ -82,8 +81,7 @@ class _SelectionQuery(Selection):
         return versions_of(view.tables, self.of_kind, name)
 
 
-@dataclass(frozen=True, slots=True)
-class Reach(_SelectionQuery, UnfilteredQuery):
+class Reach(_SelectionQuery, UnfilteredQuery, frozen=True):
     """Query {"": ReachRow} of the selection. The result is empty if its changes are not recorded."""
 
     kind: ClassVar[str] = "history.reach"
@@ -97,8 +95,7 @@ class Reach(_SelectionQuery, UnfilteredQuery):
         return ReachRow(scope._replace(prefix=""), view.tables.gaps_of(self.of_kind)) if scope else None
 
 
-@dataclass(frozen=True, slots=True)
-class Versions(_SelectionQuery):
+class Versions(_SelectionQuery, frozen=True):
     """Query {(name, padded index): VersionRow} of the earlier and current versions, without actors. Not for trees."""
 
     kind: ClassVar[str] = "history.versions"
@@ -121,8 +118,7 @@ class Versions(_SelectionQuery):
         return may_read(can, self.of_kind, row)
 
 
-@dataclass(frozen=True, slots=True)
-class Actors(_SelectionQuery):
+class Actors(_SelectionQuery, frozen=True):
     """Query {name: ActorsRow}. The result is empty for a caller who may not see actors."""
 
     kind: ClassVar[str] = "history.actors"
@@ -159,8 +155,7 @@ class _TreeQuery:
         return key.startswith(self.prefix) and key in view.tables.versions[KV].of_name
 
 
-@dataclass(frozen=True, slots=True)
-class TreeChanges(_TreeQuery):
+class TreeChanges(Struct, _TreeQuery, frozen=True):
     """Query {key: ChangesRow} of the keys with this prefix that have earlier versions."""
 
     kind: ClassVar[str] = "history.tree-changes"
@@ -176,8 +171,7 @@ class TreeChanges(_TreeQuery):
         return ChangesRow(tuple((row.since_index, row.since_ms, row.action) for row in versions))
 
 
-@dataclass(frozen=True, slots=True)
-class TreeAt(_TreeQuery):
+class TreeAt(Struct, _TreeQuery, frozen=True):
     """Query {key: KeyAtRow} of the keys with this prefix at a point. `Reach` says whether the result is complete.
 
     With `is_preview`, it has the keys that a rollback would change, with empty values.
@@ -210,8 +204,7 @@ class TreeAt(_TreeQuery):
         return KeyAtRow("", then.value and b"", 0, row is not None, bool(row and row.session), current.since_index)
 
 
-@dataclass(frozen=True, slots=True)
-class EnabledPrefixes(PublicQuery):
+class EnabledPrefixes(Struct, PublicQuery, frozen=True):
     """Query {prefix: ScopeRow} of the key prefixes that have history."""
 
     kind: ClassVar[str] = "history.prefixes"
@@ -227,8 +220,7 @@ class EnabledPrefixes(PublicQuery):
         return can.key_read(key)
 
 
-@dataclass(frozen=True, slots=True)
-class HistoryUsage(PublicQuery):
+class HistoryUsage(Struct, PublicQuery, frozen=True):
     """Query {kind: UsageRow}. The result is empty without `operator:read`."""
 
     kind: ClassVar[str] = "history.usage"

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from itertools import islice
 from typing import ClassVar
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.engine.transaction import PART_ROWS, Tables, Tx
@@ -18,8 +19,7 @@ from rostra.wire.errors import BadRequest, Conflict
 _PART_KEYS = PART_ROWS // 4
 
 
-@dataclass(frozen=True, slots=True)
-class RollbackKey:
+class RollbackKey(Struct, frozen=True):
     """Give a key the value and flags that it had at an index or time, or delete it if it did not exist then.
 
     It is refused if the key is locked, or has changed after the index `cas`.
@@ -46,8 +46,7 @@ class RollbackKey:
         return int(wanted is not None), tx.index - 1
 
 
-@dataclass(frozen=True, slots=True)
-class RollbackTree:
+class RollbackTree(Struct, frozen=True):
     """Roll back all keys with a prefix, or none. See `RollbackKey`.
 
     An error undoes only the current part of a command, so a first pass checks every key, and a second pass writes.

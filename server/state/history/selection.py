@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import split_source
@@ -14,8 +14,7 @@ from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, 
 from rostra.server.state.mesh.peer_intention import peer_keys
 
 
-@dataclass(frozen=True, slots=True)
-class Selection:
+class Selection(Struct, frozen=True):
     """The fields that select objects.
 
     `name` is a key, an entry's `KIND/NAME`, a policy's ID or name, or the destination of intentions. With `is_prefix`

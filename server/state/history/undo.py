@@ -7,9 +7,10 @@ several writes can be undone in reverse order.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from dataclasses import dataclass
 from operator import attrgetter
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.transaction import ServerCommand, Tables, Tx
@@ -43,8 +44,7 @@ class UndoPlan(NamedTuple):
     missing: int  # the number of further objects, whose earlier versions are not kept
 
 
-@dataclass(frozen=True, slots=True)
-class UndoWrite(ServerCommand):
+class UndoWrite(Struct, ServerCommand, frozen=True):
     """Undo the write at `write_index`. Unless `is_partial` is set, restore all its objects or none.
 
     A server proposes this after it has authorized each object, which is too much work for `allowed`. It did so at the

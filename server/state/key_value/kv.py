@@ -8,11 +8,11 @@ unchanged value does not advance the key's ModifyIndex.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from itertools import islice
 from operator import attrgetter
 from typing import ClassVar
 
+from msgspec import Struct
 from sortedcontainers import SortedList
 
 from rostra.acl.authorizer import Authorizer
@@ -39,8 +39,7 @@ NEVER = (1 << 63) - 1
 IMPORTED = "imported"
 
 
-@dataclass(frozen=True, slots=True)
-class SetKey:
+class SetKey(Struct, frozen=True):
     """Write a key. `cas` is the modify_index that the key must have, or 0 if it must not exist."""
 
     kind: ClassVar[str] = "kv.set"
@@ -112,8 +111,7 @@ def delayed(key: str) -> SetKey:
     return SetKey(key, b"", cas=NEVER)
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteKey:
+class DeleteKey(Struct, frozen=True):
     """Delete a key, even if it is locked. The result is True even if it does not exist."""
 
     kind: ClassVar[str] = "kv.delete"
@@ -133,8 +131,7 @@ class DeleteKey:
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteTree:
+class DeleteTree(Struct, frozen=True):
     """Delete every key that begins with `prefix`."""
 
     kind: ClassVar[str] = "kv.delete-tree"
@@ -152,8 +149,7 @@ class DeleteTree:
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class GetKey(UnfilteredQuery):
+class GetKey(Struct, UnfilteredQuery, frozen=True):
     """Query {key: KVRow}, empty when there is no such key."""
 
     kind: ClassVar[str] = "kv.get"
@@ -173,8 +169,7 @@ class GetKey(UnfilteredQuery):
         return view.tables.kv.get(key) if key == self.key else None
 
 
-@dataclass(frozen=True, slots=True)
-class ListKeys(Listing):
+class ListKeys(Struct, Listing, frozen=True):
     """Query {key: KVRow} of all keys that begin with `prefix`."""
 
     kind: ClassVar[str] = "kv.list"
@@ -194,8 +189,7 @@ class ListKeys(Listing):
         return can.key_read(key)
 
 
-@dataclass(frozen=True, slots=True)
-class KeyNames(Listing):
+class KeyNames(Struct, Listing, frozen=True):
     """Query {key: (key,)} of all keys that begin with `prefix`.
 
     With a `separator`, a server may send a common prefix in place of keys that are equal up to the separator. The

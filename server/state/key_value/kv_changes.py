@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.access.acl import PERMISSIONS_KEY
@@ -13,8 +14,7 @@ from rostra.server.state.engine.transaction import Tables, UnfilteredQuery, View
 from rostra.server.state.engine.watch_keys import directory_of
 
 
-@dataclass(frozen=True, slots=True)
-class PrefixIndex(UnfilteredQuery):
+class PrefixIndex(Struct, UnfilteredQuery, frozen=True):
     """Query {"": (index,)}: the last write, restore or ACL change that may have affected a listing of `prefix`."""
 
     kind: ClassVar[str] = "kv.prefix-index"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from itertools import takewhile
 from operator import eq
 from typing import ClassVar
 
+from msgspec import Struct
 from sortedcontainers import SortedList
 
 from rostra.acl.authorizer import Authorizer
@@ -21,8 +21,7 @@ from rostra.server.state.engine.transaction import View
 from rostra.server.state.engine.watch_keys import after_prefix
 
 
-@dataclass(frozen=True, slots=True)
-class Folders(Listing):
+class Folders(Struct, Listing, frozen=True):
     """The form in which a server evaluates `KeyNames` with a separator. It is never sent.
 
     A row is one key, or a *group*: a prefix that stands for all keys that begin with it. A group is normally a folder.
@@ -35,7 +34,7 @@ class Folders(Listing):
     prefix: str
     separator: str
     #: Sorted names, no prefix of which may be a group.
-    stems: tuple[str, ...] = field(repr=False)
+    stems: tuple[str, ...]
 
     def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.key_list(self.prefix)

@@ -15,8 +15,9 @@ when such a session is created, and becomes critical when such a session ends.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import ClassVar
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.discovery.prepared_query import end_queries_of
@@ -33,8 +34,7 @@ LOCK_DELAY_MS_MAX = 60_000
 SESSION_CHECKS_SINCE = 4
 
 
-@dataclass(frozen=True, slots=True)
-class CreateSession:
+class CreateSession(Struct, frozen=True):
     """Create a session. The node and the checks must exist, and none of the checks may be critical.
 
     `id` is generated before the command enters the Raft log.
@@ -99,8 +99,7 @@ class CreateSession:
         return self.id
 
 
-@dataclass(frozen=True, slots=True)
-class DestroySession:
+class DestroySession(Struct, frozen=True):
     """Destroy a session. The result is True even if it does not exist."""
 
     kind: ClassVar[str] = "session.destroy"
@@ -116,8 +115,7 @@ class DestroySession:
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class ExpireSession(ServerCommand):
+class ExpireSession(Struct, ServerCommand, frozen=True):
     """End a session whose TTL has expired.
 
     `seen_index` is the index of the last renewal that the leader saw. If the session was renewed after that, nothing
@@ -136,8 +134,7 @@ class ExpireSession(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class RenewSessions(ServerCommand):
+class RenewSessions(Struct, ServerCommand, frozen=True):
     """Restart the TTL timers of these sessions on every server. No query result changes."""
 
     kind: ClassVar[str] = "session.renewed"
@@ -150,8 +147,7 @@ class RenewSessions(ServerCommand):
                 tx.effect(SessionRenewed(session_id))
 
 
-@dataclass(frozen=True, slots=True)
-class SessionInfo(PublicQuery):
+class SessionInfo(Struct, PublicQuery, frozen=True):
     """Query {id: SessionRow}, empty when there is no such session."""
 
     kind: ClassVar[str] = "session.info"
@@ -168,8 +164,7 @@ class SessionInfo(PublicQuery):
         return can.session_read(row.node)
 
 
-@dataclass(frozen=True, slots=True)
-class Sessions(PublicQuery):
+class Sessions(Struct, PublicQuery, frozen=True):
     """Query {id: SessionRow} of all sessions."""
 
     kind: ClassVar[str] = "session.list"
@@ -185,8 +180,7 @@ class Sessions(PublicQuery):
         return can.session_read(row.node)
 
 
-@dataclass(frozen=True, slots=True)
-class NodeSessions(PublicQuery):
+class NodeSessions(Struct, PublicQuery, frozen=True):
     """Query {id: SessionRow} of the sessions that live on a node."""
 
     kind: ClassVar[str] = "session.node"

@@ -9,10 +9,10 @@ the Raft log, through the RPC method `txn.read`, and omits the rows that the cal
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar
 
 import msgpack
+from msgspec import Struct
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.refusal import refusal
@@ -51,8 +51,7 @@ _TOO_MANY_SKIPPED = (
 _pack = msgpack.Packer(use_bin_type=True).pack
 
 
-@dataclass(frozen=True, slots=True)
-class LookAtKey:
+class LookAtKey(Struct, frozen=True):
     """A transaction operation that reads a KV key, and can fail the transaction if a condition does not hold.
 
     `index` requires that modify_index. `session` requires that lock holder, or an unlocked key if it is "". `is_absent`
@@ -96,8 +95,7 @@ class LookAtKey:
         return (_without_value(row),)
 
 
-@dataclass(frozen=True, slots=True)
-class LookAtTree:
+class LookAtTree(Struct, frozen=True):
     """Read the rows of all keys that begin with `prefix`."""
 
     kind: ClassVar[str] = "look.tree"
@@ -110,8 +108,7 @@ class LookAtTree:
         return tx.tables.rows_under(self.prefix)
 
 
-@dataclass(frozen=True, slots=True)
-class LookAtCatalog:
+class LookAtCatalog(Struct, frozen=True):
     """A transaction operation that reads a service, a check or a node from the catalog.
 
     The node is selected by its name or by `node_id`.
@@ -148,8 +145,7 @@ _LOOKS = Vocabulary(LOOKS)
 _PARTS = Vocabulary((SetKey, DeleteKey, DeleteTree, Register, Deregister, *LOOKS))
 
 
-@dataclass(frozen=True, slots=True)
-class Transact:
+class Transact(Struct, frozen=True):
     """Apply all operations of a transaction in order, or none. `parts` lists the operations as (kind, fields).
 
     `is_aborted` means that the agent has already refused another operation of the request. The operations then run only

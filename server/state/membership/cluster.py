@@ -8,9 +8,10 @@ from the Raft configuration.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from itertools import takewhile
 from typing import Annotated, ClassVar
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.access.token_holders import member_is_alive
@@ -40,8 +41,7 @@ STATUSES = ("alive", "failed", "left")
 ROLES = ("server", "client")
 
 
-@dataclass(frozen=True, slots=True)
-class Bootstrap(ServerCommand):
+class Bootstrap(Struct, ServerCommand, frozen=True):
     """Create the cluster. This is the first command in a cluster's Raft log.
 
     Each of `members` is an initial server's (node id, name, address, key hash).
@@ -75,8 +75,7 @@ class Bootstrap(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class BindNode(ServerCommand):
+class BindNode(Struct, ServerCommand, frozen=True):
     """Add a node as a member and bind its name to its public key, or update a member that rejoins with that key."""
 
     kind: ClassVar[str] = "cluster.join-node"
@@ -128,8 +127,7 @@ class BindNode(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class SetMemberStatus(ServerCommand):
+class SetMemberStatus(Struct, ServerCommand, frozen=True):
     """Mark a member as alive, failed or left.
 
     If `key_hash` is set, the status changes only if the member still has that node key.
@@ -153,8 +151,7 @@ class SetMemberStatus(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class SetVoter(ServerCommand):
+class SetVoter(Struct, ServerCommand, frozen=True):
     """Record whether a server is a Raft voter."""
 
     kind: ClassVar[str] = "cluster.set-voter"
@@ -171,8 +168,7 @@ class SetVoter(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class ForgetNode(ServerCommand):
+class ForgetNode(Struct, ServerCommand, frozen=True):
     """Free a node's name. A voting server has to be removed from the cluster first."""
 
     kind: ClassVar[str] = "cluster.forget-node"
@@ -188,8 +184,7 @@ class ForgetNode(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class NodeReports(ServerCommand):
+class NodeReports(Struct, ServerCommand, frozen=True):
     """Store what members report about themselves.
 
     Each of `reports` is (node name, software version, hashes of the CA certificates that the node trusts). `issuers`
@@ -208,8 +203,7 @@ class NodeReports(ServerCommand):
                 put_member(tx, old._replace(version=version, anchors=anchors, issuer=issuer))
 
 
-@dataclass(frozen=True, slots=True)
-class StateHash(ServerCommand):
+class StateHash(Struct, ServerCommand, frozen=True):
     """Replicate the leader's checksum of all changes up to `index` (see `Store.checkpoint`).
 
     Each server compares it with its own checksum, and warns of a difference.
@@ -224,8 +218,7 @@ class StateHash(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class ReapTombstones(ServerCommand):
+class ReapTombstones(Struct, ServerCommand, frozen=True):
     """Drop the tombstones of `table` whose index is less than `below`.
 
     From then on, a query for something that does not exist reports at least `below` as its index, so that the index of
@@ -252,8 +245,7 @@ class ReapTombstones(ServerCommand):
         return len(names)
 
 
-@dataclass(frozen=True, slots=True)
-class RaiseLevel(ServerCommand):
+class RaiseLevel(Struct, ServerCommand, frozen=True):
     """Raise the cluster's feature level, which enables the commands that need the new level. The level never decreases.
 
     The leader proposes this only after every server has announced support for the new level. Unlike any other command,
@@ -280,8 +272,7 @@ class RaiseLevel(ServerCommand):
         return row.level
 
 
-@dataclass(frozen=True, slots=True)
-class Members(PublicQuery):
+class Members(Struct, PublicQuery, frozen=True):
     """Query {name: MemberRow} of all nodes that ever enrolled and were not forgotten."""
 
     kind: ClassVar[str] = "cluster.members"

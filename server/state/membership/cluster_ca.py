@@ -14,8 +14,9 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.effects import TrustChanged
 from rostra.server.state.engine.lookups import Lookups
@@ -94,8 +95,7 @@ def awaited(tables: Lookups, among: Iterable[MemberRow]) -> list[MemberRow]:
     return []
 
 
-@dataclass(frozen=True, slots=True)
-class BeginClusterCa(ServerCommand):
+class BeginClusterCa(Struct, ServerCommand, frozen=True):
     """Start a rotation of the cluster CA by distributing the new CA."""
 
     kind: ClassVar[str] = "cluster-ca.begin"
@@ -112,8 +112,7 @@ class BeginClusterCa(ServerCommand):
         _put(tx, row._replace(next_pem=self.cert_pem, since_ms=tx.at_ms))
 
 
-@dataclass(frozen=True, slots=True)
-class GoOnWithClusterCa(ServerCommand):
+class GoOnWithClusterCa(Struct, ServerCommand, frozen=True):
     """Advance the cluster CA rotation by one step, unless that step was already taken.
 
     `used` says whether the new CA already issues certificates, and so selects the step. If False, the new CA starts to
@@ -144,8 +143,7 @@ class GoOnWithClusterCa(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class TrustSecret(ServerCommand):
+class TrustSecret(Struct, ServerCommand, frozen=True):
     """Set whether nodes may join with the shared `encrypt` secret.
 
     Switching it off raises Conflict while any member has no certificate from the cluster CA yet.
@@ -172,8 +170,7 @@ def _put(tx: Tx, row: ClusterCaRow) -> None:
     tx.effect(TrustChanged())
 
 
-@dataclass(frozen=True, slots=True)
-class Trust(PublicQuery, UnfilteredQuery):
+class Trust(Struct, PublicQuery, UnfilteredQuery, frozen=True):
     """Query {"": TrustRow}: the CAs that nodes must trust.
 
     It needs no permission, because TLS handshakes reveal the CA certificates anyway.

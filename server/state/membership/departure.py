@@ -7,9 +7,9 @@ survives changes of the leader, stands still without one, and does not depend on
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Annotated, ClassVar, cast
 
+from msgspec import Struct
 from sortedcontainers import SortedList
 
 from rostra.server.state.access.acl import TokenRow
@@ -34,8 +34,7 @@ from rostra.server.state.membership.cluster import ForgetNode, put_member
 from rostra.wire.feature_level import Since
 
 
-@dataclass(frozen=True, slots=True)
-class RecordUsage(ServerCommand):
+class RecordUsage(Struct, ServerCommand, frozen=True):
     """Store a member's timeouts, and the hashes of the tokens that it has gained and released."""
 
     kind: ClassVar[str] = "departure.usage"
@@ -60,8 +59,7 @@ class RecordUsage(ServerCommand):
             settle(tx, self.name, self.gained + self.released)
 
 
-@dataclass(frozen=True, slots=True)
-class CountAbsence(ServerCommand):
+class CountAbsence(Struct, ServerCommand, frozen=True):
     """Advance the absence clock, and then start the count of the members in `absent`."""
 
     kind: ClassVar[str] = "departure.count"
@@ -76,8 +74,7 @@ class CountAbsence(ServerCommand):
             put_member(tx, member._replace(absent_since_ms=member.absent_since_ms or now_ms))
 
 
-@dataclass(frozen=True, slots=True)
-class SuspendTokens(ServerCommand):
+class SuspendTokens(Struct, ServerCommand, frozen=True):
     """Suspend the tokens of a member that has left, if its row still has the modify index `cas`."""
 
     kind: ClassVar[str] = "departure.suspend"
@@ -91,8 +88,7 @@ class SuspendTokens(ServerCommand):
             set_state(tx, departing(tx.tables, member), LEFT)
 
 
-@dataclass(frozen=True, slots=True)
-class RemoveMember(ServerCommand):
+class RemoveMember(Struct, ServerCommand, frozen=True):
     """Remove a member with everything that belongs to it. With `cas`, its row must still have that modify index."""
 
     kind: ClassVar[str] = "departure.remove"
@@ -118,8 +114,7 @@ class RemoveMember(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class ForgetHolders(ServerCommand):
+class ForgetHolders(Struct, ServerCommand, frozen=True):
     """Forget removed nodes, each given as (name, key hash), and delete their suspended tokens."""
 
     kind: ClassVar[str] = "departure.forget"
@@ -132,8 +127,7 @@ class ForgetHolders(ServerCommand):
                 forget_holder(tx, holder)
 
 
-@dataclass(frozen=True, slots=True)
-class SettleTokens(ServerCommand):
+class SettleTokens(Struct, ServerCommand, frozen=True):
     """Make the tokens of a restored snapshot agree with the current members."""
 
     kind: ClassVar[str] = "departure.settle"

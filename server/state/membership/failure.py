@@ -5,8 +5,9 @@ The leader times the second step (`server/leader/failed_sessions.py`).
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar
+
+from msgspec import Struct
 
 from rostra.server.state.discovery.catalog import SERF_HEALTH, put_check
 from rostra.server.state.engine.normalize import check_fields
@@ -25,8 +26,7 @@ def serf_health(alive: bool) -> dict[str, str]:
     }
 
 
-@dataclass(frozen=True, slots=True)
-class FailNode(ServerCommand):
+class FailNode(Struct, ServerCommand, frozen=True):
     """Make a node's serfHealth check critical, but keep the sessions that depend on it."""
 
     kind: ClassVar[str] = "failure.node"
@@ -39,8 +39,7 @@ class FailNode(ServerCommand):
             put_check(tx, check_fields(tx.tables, node, serf_health(False)), keeps_sessions=True)
 
 
-@dataclass(frozen=True, slots=True)
-class EndFailedSessions(ServerCommand):
+class EndFailedSessions(Struct, ServerCommand, frozen=True):
     """End sessions of a node, if its critical serfHealth check still has the modify index `cas`."""
 
     kind: ClassVar[str] = "failure.end-sessions"

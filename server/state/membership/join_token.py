@@ -8,8 +8,9 @@ so a node can retry without using up the token.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.cursors import scan
 from rostra.server.state.engine.effects import JoinTokensChanged
@@ -58,8 +59,7 @@ class JoinTokenRow(NamedTuple):
     modify_index: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class SetJoinToken(ServerCommand):
+class SetJoinToken(Struct, ServerCommand, frozen=True):
     """Create a join token. `token` has the fields of JoinTokenRow by name, without id and indexes."""
 
     kind: ClassVar[str] = "join-token.set"
@@ -87,8 +87,7 @@ class SetJoinToken(ServerCommand):
         _put(tx, row)
 
 
-@dataclass(frozen=True, slots=True)
-class UseJoinToken(ServerCommand):
+class UseJoinToken(Struct, ServerCommand, frozen=True):
     """Record that a node with this key and name joins with the token.
 
     Until the token expires, the same node may repeat this without consuming another use.
@@ -149,8 +148,7 @@ def refusal(row: JoinTokenRow | None, name: str, key_hash: str, now_ms: int) -> 
     return f"the join token {what}, which has another key: make another one"
 
 
-@dataclass(frozen=True, slots=True)
-class RevokeJoinToken(OperatorCommand):
+class RevokeJoinToken(Struct, OperatorCommand, frozen=True):
     """Revoke a join token. Nodes that it has admitted remain."""
 
     kind: ClassVar[str] = "join-token.revoke"
@@ -164,8 +162,7 @@ class RevokeJoinToken(OperatorCommand):
         return was_there
 
 
-@dataclass(frozen=True, slots=True)
-class JoinTokens(OperatorQuery, UnfilteredQuery):
+class JoinTokens(Struct, OperatorQuery, UnfilteredQuery, frozen=True):
     """Query {id: JoinTokenRow} of all join tokens."""
 
     kind: ClassVar[str] = "join-token.list"

@@ -5,8 +5,9 @@ Names and defaults are Consul's. Times are whole milliseconds. An omitted settin
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar
+
+from msgspec import Struct
 
 from rostra.server.state.engine.resource import Resource, Table
 from rostra.server.state.engine.rows import AutopilotRow
@@ -20,8 +21,7 @@ MILLISECONDS_MAX = 86_400_000
 COUNT_MAX = 1 << 31
 
 
-@dataclass(frozen=True, slots=True)
-class SetAutopilot(OperatorCommand):
+class SetAutopilot(Struct, OperatorCommand, frozen=True):
     """Replace the autopilot configuration.
 
     If `cas` is set, the write succeeds only if the stored `modify_index` equals it. That index is 0 until the
@@ -86,8 +86,7 @@ class SetAutopilot(OperatorCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class Autopilot(OperatorQuery, UnfilteredQuery):
+class Autopilot(Struct, OperatorQuery, UnfilteredQuery, frozen=True):
     """Query {"": AutopilotRow}. Until an operator sets the configuration, the row has the defaults and index 0."""
 
     kind: ClassVar[str] = "operator.autopilot"

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.cursors import scan
 from rostra.server.state.engine.effects import KeyRevoked
@@ -28,8 +29,7 @@ class RevokedRow(NamedTuple):
     at_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class RevokeKey(ServerCommand):
+class RevokeKey(Struct, ServerCommand, frozen=True):
     """Revoke a node's key. A voting server must be removed first."""
 
     kind: ClassVar[str] = "node.revoke"
@@ -51,8 +51,7 @@ class RevokeKey(ServerCommand):
         tx.effect(KeyRevoked(self.key_hash))
 
 
-@dataclass(frozen=True, slots=True)
-class RestoreKey(OperatorCommand):
+class RestoreKey(Struct, OperatorCommand, frozen=True):
     """Undo the revocation of a node's key."""
 
     kind: ClassVar[str] = "node.restore"
@@ -65,8 +64,7 @@ class RestoreKey(OperatorCommand):
         return tx.delete(tx.tables.revoked, self.key_hash) is not None
 
 
-@dataclass(frozen=True, slots=True)
-class RevokedKeys(OperatorQuery, UnfilteredQuery):
+class RevokedKeys(Struct, OperatorQuery, UnfilteredQuery, frozen=True):
     """Query {key hash: RevokedRow} of all revoked keys."""
 
     kind: ClassVar[str] = "node.revoked"

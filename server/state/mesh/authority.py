@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
+from msgspec import Struct
+
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.normalize import canonical
 from rostra.server.state.engine.resource import R, Resource, Table
@@ -129,8 +131,7 @@ def signing_key_name(root: RootRow) -> str:
     return (INTERMEDIATE_KEY if root.intermediates_pem else ROOT_KEY) + root.id
 
 
-@dataclass(frozen=True, slots=True)
-class SetAuthority(ServerCommand):
+class SetAuthority(Struct, ServerCommand, frozen=True):
     """Replace the whole mesh CA. Raises Conflict if the CA has changed since it was read at index `cas`."""
 
     kind: ClassVar[str] = "ca.set"
@@ -174,8 +175,7 @@ class SetAuthority(ServerCommand):
             tx.delete(tables.bundles, node)
 
 
-@dataclass(frozen=True, slots=True)
-class ReportBundles(ServerCommand):
+class ReportBundles(Struct, ServerCommand, frozen=True):
     """Store a node's report of which mesh CA roots its agent, proxies and Connect-native services trust.
 
     Each of `holders` describes one of them, with the fields of `Holder`.

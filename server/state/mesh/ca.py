@@ -7,8 +7,9 @@ with `SetAuthority` (`authority.py`).
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.engine.lookups import Lookups
@@ -24,8 +25,7 @@ SERIAL = "ca.serial"
 ROOT_KEY = "root:"
 
 
-@dataclass(frozen=True, slots=True)
-class SetRoot(ServerCommand):
+class SetRoot(Struct, ServerCommand, frozen=True):
     """Add or change a root certificate. If it is marked active, the previously active root is deactivated.
 
     `expected_active` is a compare-and-set on the active root's ID ("": none), so that two leaders cannot both create a
@@ -73,8 +73,7 @@ class SetRoot(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class DropRoot(ServerCommand):
+class DropRoot(Struct, ServerCommand, frozen=True):
     """Delete an inactive root and its key. The result is True even if there is no such root."""
 
     kind: ClassVar[str] = "ca.drop-root"
@@ -91,8 +90,7 @@ class DropRoot(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class SetCaConfig(ServerCommand):
+class SetCaConfig(Struct, ServerCommand, frozen=True):
     """Replace the mesh CA's configuration.
 
     If `cas` is set, the write succeeds only if the configuration was last changed at that index.
@@ -114,8 +112,7 @@ class SetCaConfig(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class NextSerial(ServerCommand):
+class NextSerial(Struct, ServerCommand, frozen=True):
     """Reserve `count` certificate serial numbers and return the first. They are unique across all servers."""
 
     kind: ClassVar[str] = "ca.next-serial"
@@ -129,8 +126,7 @@ class NextSerial(ServerCommand):
         return last + 1
 
 
-@dataclass(frozen=True, slots=True)
-class Roots(PublicQuery, UnfilteredQuery):
+class Roots(Struct, PublicQuery, UnfilteredQuery, frozen=True):
     """Query {root id: RootRow, "": (trust domain, active root id)}. It is empty before the CA exists."""
 
     kind: ClassVar[str] = "ca.roots"
@@ -147,8 +143,7 @@ class Roots(PublicQuery, UnfilteredQuery):
         return (ca.trust_domain, ca.active_root_id) if ca is not None and ca.trust_domain else None
 
 
-@dataclass(frozen=True, slots=True)
-class CaConfig(UnfilteredQuery):
+class CaConfig(Struct, UnfilteredQuery, frozen=True):
     """Query {"config": (config, its index)}, empty before it was ever set."""
 
     kind: ClassVar[str] = "ca.config"

@@ -9,10 +9,12 @@ inconsistent. A service-intentions entry is assembled when it is read: its `Sour
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from typing import Annotated, ClassVar, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.permission import written_action
@@ -91,8 +93,7 @@ class IntentionIndexRow(NamedTuple):
     modify_index: int
 
 
-@dataclass(frozen=True, slots=True)
-class ChangeEntries:
+class ChangeEntries(Struct, frozen=True):
     """Write and delete config entries atomically. The result is False if a compare-and-set fails.
 
     `deletes` are `kind/name`. `cas` maps `kind/name` to the ModifyIndex that the entry must have, or 0 if it must not
@@ -230,8 +231,7 @@ class ChangeEntries:
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class ConfigEntries:
+class ConfigEntries(Struct, frozen=True):
     """Query {(kind, name in lower case): ConfigEntryRow} of the entries of a kind, or of the one with that `name`."""
 
     kind: ClassVar[str] = "config.list"
@@ -274,8 +274,7 @@ class ConfigEntries:
         return KINDS[self.of_kind].may_read(can, row.entry["Name"])
 
 
-@dataclass(frozen=True, slots=True)
-class ChainEntries(PublicQuery):
+class ChainEntries(Struct, PublicQuery, frozen=True):
     """Query the config entries from which a service's discovery chain is compiled.
 
     The result is {(kind, lower-case name): ConfigEntryRow}. A row has only the fields that affect the chain, and no
@@ -304,8 +303,7 @@ class ChainEntries(PublicQuery):
         return can.service_read(self.service)
 
 
-@dataclass(frozen=True, slots=True)
-class ProxyEntries(UnfilteredQuery):
+class ProxyEntries(Struct, UnfilteredQuery, frozen=True):
     """Query {(kind, lower-case name): ConfigEntryRow} of the entries that configure a proxy or gateway of `service`.
 
     `ChainEntries` supplies the entries of discovery chains separately. `providers` names the jwt-providers that the

@@ -6,11 +6,12 @@ They have no tables of their own: the results join config entries with instances
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from operator import itemgetter
 from typing import ClassVar
+
+from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.chain import protocol_of
@@ -24,8 +25,7 @@ from rostra.server.state.engine.transaction import PublicQuery, Tables, View
 from rostra.server.state.mesh.config_entry import OF_ALL_GATEWAYS, entries_of, find_entry, gateway_named, routes_of
 
 
-@dataclass(frozen=True, slots=True)
-class GatewayInstances(PublicQuery):
+class GatewayInstances(Struct, PublicQuery, frozen=True):
     """Query {(node, service id): Instance} of a service's terminating gateways, or of its ingress gateways.
 
     As in the gateways themselves, an ingress gateway's `*` stands for the services with a sidecar, and a terminating
@@ -82,8 +82,7 @@ def _of_kind(keys: list[Pair], kind: str) -> list[Pair]:
     return keys[bisect_left(keys, kind, key=itemgetter(0)) : bisect_right(keys, kind, key=itemgetter(0))]
 
 
-@dataclass(frozen=True, slots=True)
-class GatewayServices:
+class GatewayServices(Struct, frozen=True):
     """Query the services behind a gateway, in the format of /v1/catalog/gateway-services.
 
     The result has one row for the gateway's config entry, and one for each of its routes. A row is keyed by the entry's

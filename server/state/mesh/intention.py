@@ -8,11 +8,12 @@ match case-sensitively. `acl/intention.py` decides which intention wins, for the
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from itertools import chain
 from typing import Annotated, ClassVar
 
+from msgspec import Struct, field
+from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
 from rostra.acl.authorizer import Authorizer
@@ -48,8 +49,7 @@ _SOURCE_CHARS = 32
 _Key = tuple[str, ...]
 
 
-@dataclass(slots=True)
-class _Size:
+class _Size(Struct):
     """Running totals of one destination's intentions, so that a write checks the limits without reading them all."""
 
     source_chars: int = 0
@@ -69,8 +69,7 @@ def _source_chars(intention: IntentionRow | SetIntention) -> int:
     return _SOURCE_CHARS + len(intention.source) + len(intention.description)
 
 
-@dataclass(frozen=True, slots=True)
-class SetIntention:
+class SetIntention(Struct, frozen=True):
     """Create or update the intention of a source and destination, and return its id.
 
     If `id` names an existing intention, that intention is updated, even if its source or destination changes. With an
@@ -199,8 +198,7 @@ class SetIntention:
         return row.id
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteIntention(IntentionCommand):
+class DeleteIntention(Struct, IntentionCommand, frozen=True):
     """Delete the intention with this source and destination, matched case-sensitively.
 
     The result is True even if no such intention exists. The caller must look up the stored spelling of the names first.
@@ -222,8 +220,7 @@ class DeleteIntention(IntentionCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class Intentions(PublicQuery):
+class Intentions(Struct, PublicQuery, frozen=True):
     """Query {(source, destination): IntentionRow} of all intentions, or of those that match `id`, `pair` or `source`.
 
     Older servers ignore these filters, so the caller must also filter the rows. `id` and `pair` select stored rows, for
@@ -268,8 +265,7 @@ class Intentions(PublicQuery):
         return can.intention_read(row.destination)
 
 
-@dataclass(frozen=True, slots=True)
-class IntentionsFor(UnfilteredQuery):
+class IntentionsFor(Struct, UnfilteredQuery, frozen=True):
     """Query {(source, destination): IntentionRow} of the intentions that can apply to connections to `destination`.
 
     `source` narrows them to connections from that service. Older servers ignore that field, so the caller filters the

@@ -5,8 +5,9 @@ Client agents do not hold back the feature level, and an older one may join at a
 
 from __future__ import annotations
 
-from dataclasses import astuple
 from typing import Any
+
+from msgspec.structs import astuple
 
 from rostra.mesh.jwt_requirements import newer_field, without_words
 from rostra.server.state.engine.protocols import Query
@@ -17,7 +18,7 @@ from rostra.server.state.mesh.intention import IntentionsFor
 from rostra.server.state.mesh.peer_intention import PeerIntentions
 
 
-class _IntentionsFor(IntentionsFor):
+class _IntentionsFor(IntentionsFor, frozen=True):
     def row(self, view: View, key: Any) -> IntentionRow | None:
         row = super().row(view, key)
         if row is None or not newer_field(rules := {"Permissions": row.permissions, "JWT": row.jwt}):
@@ -26,12 +27,12 @@ class _IntentionsFor(IntentionsFor):
         return row._replace(permissions=stricter["Permissions"], jwt=stricter["JWT"])
 
 
-class _PeerIntentions(PeerIntentions):
+class _PeerIntentions(PeerIntentions, frozen=True):
     def row(self, view: View, key: Any) -> ConfigEntryRow | None:
         return _stricter(super().row(view, key))
 
 
-class _ProxyEntries(ProxyEntries):
+class _ProxyEntries(ProxyEntries, frozen=True):
     def row(self, view: View, key: Any) -> ConfigEntryRow | None:
         return _stricter(super().row(view, key))
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, precedence
@@ -30,8 +32,7 @@ from rostra.wire.feature_level import Since
 WATCH_KEY = "table:peer-intentions"
 
 
-@dataclass(frozen=True, slots=True)
-class SetPeerIntention(IntentionCommand):
+class SetPeerIntention(Struct, IntentionCommand, frozen=True):
     """Create or replace one intention. `source` is an item of a service-intentions entry's `Sources`, with `Peer`."""
 
     kind: ClassVar[str] = "peer-intention.set"
@@ -64,8 +65,7 @@ class SetPeerIntention(IntentionCommand):
         return entry | {"Sources": (*others, self.source)}
 
 
-@dataclass(frozen=True, slots=True)
-class DeletePeerIntention(IntentionCommand):
+class DeletePeerIntention(Struct, IntentionCommand, frozen=True):
     """Delete one intention. Names are compared without case. The result is True even if there is no such intention."""
 
     kind: ClassVar[str] = "peer-intention.delete"
@@ -83,8 +83,7 @@ class DeletePeerIntention(IntentionCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class PeerIntentions:
+class PeerIntentions(Struct, frozen=True):
     """Query {(kind, lower-case destination): ConfigEntryRow} of the entries with only the sources that have a `Peer`.
 
     With `destination`, the result has only that service's entry and the entry of "*".

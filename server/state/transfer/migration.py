@@ -6,8 +6,9 @@ phase. Each of its commands names its claim, so that a delayed command of an ear
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.effects import BecameHome, MigrationBegun, SessionCreated
 from rostra.server.state.engine.lookups import Lookups
@@ -82,8 +83,7 @@ def current_migration(tables: Lookups, writer: int | None = None) -> MigrationRo
     return row
 
 
-@dataclass(frozen=True, slots=True)
-class BeginMigration(ServerCommand):
+class BeginMigration(Struct, ServerCommand, frozen=True):
     """Begin to follow Consul, or replace the addresses and credentials of a migration."""
 
     kind: ClassVar[str] = "migration.begin"
@@ -104,8 +104,7 @@ class BeginMigration(ServerCommand):
         _raise_index(tx, self.consul_index)
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimMigration(ServerCommand):
+class ClaimMigration(Struct, ServerCommand, frozen=True):
     """Become the writer. The result is the claim."""
 
     kind: ClassVar[str] = "migration.claim"
@@ -116,8 +115,7 @@ class ClaimMigration(ServerCommand):
         return tx.index
 
 
-@dataclass(frozen=True, slots=True)
-class NoteMigration(ServerCommand):
+class NoteMigration(Struct, ServerCommand, frozen=True):
     """Set the fields of the `MigrationRow` that are not None."""
 
     kind: ClassVar[str] = "migration.note"
@@ -135,8 +133,7 @@ class NoteMigration(ServerCommand):
         tx.put(tx.tables.migration, "", current_migration(tx.tables, self.writer)._replace(**changed))
 
 
-@dataclass(frozen=True, slots=True)
-class SetPhase(ServerCommand):
+class SetPhase(Struct, ServerCommand, frozen=True):
     """Enter a phase.
 
     To complete a cut-over, give Consul's index, its number of sessions, and the rest of each of its lock delays in ms.
@@ -187,8 +184,7 @@ def _raise_index(tx: Tx, consul_index: int) -> None:
     tx.become(tx.tables, index)
 
 
-@dataclass(frozen=True, slots=True)
-class SetHost(ServerCommand):
+class SetHost(Struct, ServerCommand, frozen=True):
     """Record whether an attached host is fronted. None: the host is not attached."""
 
     kind: ClassVar[str] = "migration.host"
@@ -204,8 +200,7 @@ class SetHost(ServerCommand):
             tx.put(tx.tables.attached_hosts, self.node, self.is_fronted)
 
 
-@dataclass(frozen=True, slots=True)
-class ImportRows(ServerCommand):
+class ImportRows(Struct, ServerCommand, frozen=True):
     """Store Consul's sessions and keys with their IDs, holders and indexes, and remove those that it no longer has."""
 
     kind: ClassVar[str] = "migration.import"
@@ -258,8 +253,7 @@ def _ending(tables: Tables, why: str, session_id: str) -> Ending:
     return Ending(why, lock_delay_ms=session.lock_delay_ms)
 
 
-@dataclass(frozen=True, slots=True)
-class CurrentPhase(PublicQuery, UnfilteredQuery):
+class CurrentPhase(Struct, PublicQuery, UnfilteredQuery, frozen=True):
     """Query {"": PhaseRow}."""
 
     kind: ClassVar[str] = "migration.phase"

@@ -7,8 +7,9 @@ and `server/backup/recovery_data.py` uses it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
+
+from msgspec import Struct
 
 from rostra.server.state.engine.resource import Resource, Table
 from rostra.server.state.engine.transaction import ServerCommand, Tx
@@ -21,8 +22,7 @@ class RecoveryKeyRow(NamedTuple):
     created_ms: int
 
 
-@dataclass(frozen=True, slots=True)
-class SetRecoveryKey(ServerCommand):
+class SetRecoveryKey(Struct, ServerCommand, frozen=True):
     """Set the recovery key. `replaces` is the ID of the current key, or "" if the cluster must not have one yet."""
 
     kind: ClassVar[str] = "recovery-key.set"

@@ -14,8 +14,9 @@ A secondary also keeps its copy of what the primary owns, because the snapshot's
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar
+
+from msgspec import Struct
 
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
@@ -44,8 +45,7 @@ UNIQUE_IDS_LEVEL = 9
 _OTHER = "another state was sent meanwhile, or this one too slowly: nothing was replaced"
 
 
-@dataclass(frozen=True, slots=True)
-class StageState(ServerCommand):
+class StageState(Struct, ServerCommand, frozen=True):
     """Stage chunk `number` of a snapshot to restore (see `snapshot.py`). Chunk 0 discards what was staged before."""
 
     kind: ClassVar[str] = "state.stage"
@@ -76,8 +76,7 @@ class StageState(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class ReplaceState(ServerCommand):
+class ReplaceState(Struct, ServerCommand, frozen=True):
     """Replace the state with the staged snapshot, once all chunks are sent. The new index is at least `index`.
 
     Only a snapshot of another cluster has an `index`.
@@ -120,8 +119,7 @@ class ReplaceState(ServerCommand):
         return index
 
 
-@dataclass(frozen=True, slots=True)
-class DropStagedState(ServerCommand):
+class DropStagedState(Struct, ServerCommand, frozen=True):
     """Discard the staged chunks of an abandoned restore."""
 
     kind: ClassVar[str] = "state.unstage"
@@ -136,8 +134,7 @@ class DropStagedState(ServerCommand):
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class RaiseIndex(OperatorCommand):
+class RaiseIndex(Struct, OperatorCommand, frozen=True):
     """Continue every query's index and every `LockIndex` far above another cluster's index, as a restore does."""
 
     kind: ClassVar[str] = "state.raise-index"

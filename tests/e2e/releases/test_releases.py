@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -27,11 +26,11 @@ from tests.support.state.samples import CLUSTER, SAMPLES
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.parametrize("version", VERSIONS)]
 
 KNOWN = """
-import dataclasses, json
+import inspect, json
 from rostra.server.state.commands import COMMANDS
 from rostra.server.state.tables import Tables
 from rostra.wire.rpc import LEVEL
-commands = {c.kind: [f.name for f in dataclasses.fields(c)] for c in COMMANDS}
+commands = {c.kind: list(inspect.signature(c).parameters) for c in COMMANDS}
 rows = {t.name: list(getattr(t.make, "_fields", ())) for t in Tables().all}
 print(json.dumps({"level": LEVEL, "commands": commands, "rows": rows}))
 """
@@ -95,7 +94,7 @@ def test_everything_unknown_to_a_release_declares_its_feature_level(version: str
         if known_fields is None:
             levels[command.kind] = newer.get("", 0)
         else:
-            new = {field.name for field in fields(command)} - set(known_fields)
+            new = set(command.__struct_fields__) - set(known_fields)
             levels |= {f"{command.kind}.{field}": newer.get(field, 0) for field in new}
     for table in Tables().all:
         row: Any = table.make

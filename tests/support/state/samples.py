@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
+import inspect
+from collections import ChainMap
 from typing import Any
+
+from msgspec import structs
 
 from rostra.server.state.access import acl, auth_method, workload_tokens
 from rostra.server.state.discovery import catalog, coordinate, event, health_guard, prepared_query
@@ -37,8 +40,8 @@ from rostra.server.state.transfer import migration, recovery_key, restore
 def sample(cls):
     values: dict[str, Any] = {"str": "x", "bytes": b"x", "int": 1, "bool": True}
     values |= {"Writer": ("x", "x", 1), "Position": (("x", "x", 1), 1)}
-    required = (f for f in dataclasses.fields(cls) if f.default is f.default_factory is dataclasses.MISSING)
-    types = {f.name: str(f.type) for f in required}
+    annotations = ChainMap(*map(inspect.get_annotations, cls.__mro__))
+    types = {f.name: str(annotations[f.name]) for f in structs.fields(cls) if f.required}
     if cls is Transact:
         return transact([DeleteKey("x")])
     return cls(**{name: values.get(kind, () if kind.startswith("tuple") else {}) for name, kind in types.items()})

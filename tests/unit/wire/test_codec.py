@@ -1,19 +1,18 @@
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import Struct, field
 
 from rostra.wire.codec import Unknown, Vocabulary, decode_row, encode_value
 from rostra.wire.errors import BadRequest
 from rostra.wire.transport.frames import pack, unpack
 
 
-@dataclass(frozen=True, slots=True)
-class Write:
+class Write(Struct, frozen=True):
     kind: ClassVar[str] = "test.write"
     key: str
     value: bytes
@@ -29,8 +28,7 @@ class Write:
     def apply(self, tx: Any) -> None: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Ask:
+class Ask(Struct, frozen=True):
     kind: ClassVar[str] = "test.ask"
     key: str
 

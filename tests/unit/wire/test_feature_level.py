@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import MISSING, dataclass, fields
 from typing import Annotated, Any, ClassVar, NamedTuple
+
+from msgspec import Struct, structs
 
 from rostra.server.state.commands import COMMANDS
 from rostra.server.state.required_level import NEEDS
@@ -19,14 +20,12 @@ class Row(NamedTuple):
     weight: Annotated[int, Since(5)] = 1
 
 
-@dataclass(frozen=True)
-class Old:
+class Old(Struct, frozen=True):
     kind: ClassVar[str] = "old"
     name: str = ""
 
 
-@dataclass(frozen=True)
-class Grown:
+class Grown(Struct, frozen=True):
     kind: ClassVar[str] = "grown"
     maps: ClassVar[dict[str, type]] = {"row": Row, "rows": Row}
     name: str = ""
@@ -35,8 +34,7 @@ class Grown:
     rows: tuple[dict[str, Any], ...] = ()
 
 
-@dataclass(frozen=True)
-class New:
+class New(Struct, frozen=True):
     kind: ClassVar[str] = "new"
     since: ClassVar[int] = 3
     name: str = ""
@@ -77,7 +75,7 @@ def test_newer_fields_have_defaults_and_come_last() -> None:
         assert levels == sorted(levels), row
     command: Any
     for command in COMMANDS:
-        without_default = {f.name for f in fields(command) if f.default is MISSING and f.default_factory is MISSING}
+        without_default = {f.name for f in structs.fields(command) if f.required}
         assert not without_default & newer_fields(command).keys(), command
 
 

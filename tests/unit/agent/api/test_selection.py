@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import fields, replace
 
 import pytest
+from msgspec.structs import fields, replace
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import read_rules

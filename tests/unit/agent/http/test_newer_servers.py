@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.key_value.kv import SetKey

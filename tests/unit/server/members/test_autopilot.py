@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from rostra.server.members.autopilot import (
     Health,
@@ -140,7 +141,7 @@ def test_stable_learner_is_promoted():
     assert steps([well("s1"), well("s2", LEARNER, for_s=10.0)]) == [("promote", "s2")]
     assert steps([well("s1"), well("s2", LEARNER, for_s=9.9)]) == []
     assert steps([well("s1"), well("s2", LEARNER, for_s=1.0)], server_stabilization_time_ms=1000) == [("promote", "s2")]
-    ill = replace(well("s2", LEARNER), healthy=False)
+    ill = structs.replace(well("s2", LEARNER), healthy=False)
     assert steps([well("s1"), ill]) == []
 
 
@@ -230,7 +231,7 @@ def test_only_a_server_removed_by_autopilot_rejoins_by_itself():
 
 
 def test_server_is_found_by_id_name_or_address():
-    servers = [member("s1"), replace(member("s2"), port=8301), replace(member("s3"), port=8301)]
+    servers = [member("s1"), structs.replace(member("s2"), port=8301), structs.replace(member("s3"), port=8301)]
     assert find(servers, node_id="id-s2").name == "s2"
     assert find(servers, name="s3").name == "s3"
     assert find(servers, address="10.0.0.1:8300").name == "s1"

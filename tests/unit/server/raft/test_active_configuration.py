@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from rostra.server.raft.active_configuration import Membership
 from rostra.server.raft.configuration import (

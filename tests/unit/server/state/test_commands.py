@@ -70,7 +70,7 @@ EDGE = {
 
 @pytest.mark.parametrize("cls", [*COMMANDS, *QUERIES], ids=lambda cls: cls.__name__)
 def test_commands_and_queries_are_immutable_values_without_a_dict(cls):
-    assert cls.__dataclass_params__.frozen
+    assert cls.__struct_config__.frozen
     assert not hasattr(sample(cls), "__dict__")
     assert cls.__doc__
 

@@ -1,10 +1,10 @@
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import msgpack
 import pytest
+from msgspec import Struct
 
 from rostra.server.state import store as module
 from rostra.server.state.commands import COMMANDS
@@ -28,8 +28,7 @@ from tests.support.entries import apply, encode_entry
 from tests.support.state.log import CLUSTER
 
 
-@dataclass(frozen=True, slots=True)
-class Explode:
+class Explode(Struct, frozen=True):
     """Changes much, then fails in the way that it is told."""
 
     kind: ClassVar[str] = "test.explode"

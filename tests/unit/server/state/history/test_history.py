@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from rostra.server.backup.dump import DumpReader, load_dump
 from rostra.server.state.access.acl import BeginAcls, SetPolicy

@@ -1,8 +1,7 @@
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from rostra.server.state.discovery.catalog import Deregister, NodeServices
 from rostra.server.state.discovery.health import ConnectInstances, ServiceInstances

@@ -1,8 +1,7 @@
 from __future__ import annotations
 
-import dataclasses
-
 import pytest
+from msgspec import structs
 
 from rostra.server.state.commands import QUERIES
 from rostra.server.state.mesh.ca import CaConfig, DropRoot, NextSerial, Roots, SetCaConfig, SetRoot
@@ -60,8 +59,8 @@ def test_the_trust_domain_stays(log):
 def test_no_query_shows_a_private_key(log):
     log.do(SetRoot(root("a"), "SECRET KEY"))
     for query in QUERIES:
-        fields = dataclasses.fields(query)
-        required = {field.name: "a" for field in fields if field.default is dataclasses.MISSING}
+        fields = structs.fields(query)
+        required = {field.name: "a" for field in fields if field.required}
         texts = {field.name: "a" for field in fields if isinstance(field.default, str)}
         for given in (required, required | texts):
             assert "SECRET KEY" not in repr(log.ask(query(**given)))
