@@ -40,7 +40,7 @@ SEEN = {
     ("agent.envoy.ads", "_feed"): "waited for by the same function: the stream ends, and Envoy calls again",
     ("agent.registration.local", "done"): "waited for by the caller",
     ("agent.registration.local_files", "_commit"): "gives each who waits its outcome, whatever fails",
-    ("agent.http.server.connection", "connection_made"): "logs its own errors, and ends with its connection",
+    ("agent.http.server.connection", "_wake"): "logs its own errors, and ends with its connection",
     ("agent.http.fast_path.fast_reads", "_ask"): "hands its connections to the ordinary way, whatever fails",
     ("server.ca.own_certificate", "_certify"): "waited for by the same function",
     ("server.federation.imports.exporter", "_take"): "waited for by the same function",
