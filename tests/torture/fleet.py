@@ -200,7 +200,6 @@ class Fleet(TortureCluster):
         in_parallel(self._bootstrap, [first, self.secondary])
         for host in self.hosts.values():
             host.token = first.token
-        self.write("PUT", "/v1/connect/ca/configuration", {"Provider": "consul", "Config": timers.MESH_CA})
         for server in self.servers[1:]:  # first, so that the clients' join tokens name all servers
             self.join(server)
         eventually("three servers vote", self.assert_three_healthy_voters, OPERATOR_S, every_s=0.5)

@@ -11,6 +11,7 @@ from functools import partial
 from importlib.machinery import PathFinder
 from pathlib import Path
 
+LEAF_TTL_S = 300
 SETTINGS = {
     "proxy": {"drain_timeout": "5s"},
     "offline_start": {"mesh": True},  # leaves are then renewed early, and so outlast every outage of a round
@@ -18,8 +19,9 @@ SETTINGS = {
 SERVER_SETTINGS = {
     "reconnect_timeout": "20s",
     "autopilot": {"server_stabilization_time": "2s"},
+    # From the start: a root stays trusted for the longest lifetime that its leaves may have had.
+    "connect": {"ca_config": {"leaf_cert_ttl": f"{LEAF_TTL_S}s"}},
 }
-MESH_CA = {"LeafCertTTL": "5m"}
 #: By module: each name, and a function from its value to the shorter one. A name that is gone stops the process.
 SHORTENED = {
     "rostra.server.leader.duties": {"TOMBSTONE_S": lambda _: 15.0, "NOTED_EVERY_S": lambda _: 2.0},
