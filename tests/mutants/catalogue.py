@@ -1631,7 +1631,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a forced promotion switches a secondary whose primary works",
         "server/federation/primary/promotion.py",
         ("        primary = self._node.followed\n", "        return False\n"),
-        seed=1,
+        seed=4,
     ),
     _procedure_mutant(
         "SITES.8",
@@ -1641,13 +1641,13 @@ MUTANTS: tuple[Mutant, ...] = (
             "not other.lacks_own_changes or",
             "other.own.lineage.position is None or other.own.lineage.position[0] == other.primary or not other.lacks_own_changes or",
         ),
-        seed=52,
+        seed=15,
     ),
     _procedure_mutant(
         "SITES.9",
         "link follow needs -force only for what would disappear",
         "server/federation/primary/following.py",
         ("self._needs_force(other)", "any(own is not None for own, _ in other.differences)"),
-        seed=9,
+        seed=20,
     ),
 )
