@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from rostra.agent.api import (
-    acl,
     auth_method,
     catalog,
     config_entry,
@@ -29,6 +28,7 @@ from rostra.agent.api import (
     ui,
     ui_summary,
 )
+from rostra.agent.api.acl import routes as acl
 from rostra.agent.api.agent import (
     conditions,
     dns,

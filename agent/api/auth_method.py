@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import uuid
 
-from rostra.agent.api.acl import deleted, id_to_update, routes, row_of, rows_of, token_shown, uuid_in
+from rostra.agent.api.acl.lookups import id_to_update, row_of, rows_of, uuid_in
+from rostra.agent.api.acl.rendering import deleted
+from rostra.agent.api.acl.routes import routes
+from rostra.agent.api.acl.tokens import token_shown
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields

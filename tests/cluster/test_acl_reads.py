@@ -11,7 +11,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from rostra.agent.api.acl import ROUTES
+from rostra.agent.api.acl.routes import ROUTES
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import CurrentConfig
@@ -72,7 +72,7 @@ async def test_no_token_gets_a_response_that_was_rendered_for_other_permissions(
 
 async def test_own_token_blocks_by_polling_at_an_older_server(api, monkeypatch):
     monkeypatch.setattr(AclIndex, "kind", "acl.unknown")
-    monkeypatch.setattr("rostra.agent.api.acl.POLL_S", 0.01)
+    monkeypatch.setattr("rostra.agent.api.acl.tokens.POLL_S", 0.01)
     token = await manage(api, "PUT", "acl/token", {})
     await manage(api, "PUT", "acl/token", {})
     own = {"X-Consul-Token": token["SecretID"]}
