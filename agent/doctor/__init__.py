@@ -8,5 +8,6 @@ links.py      the problems of links to other datacenters (pure)
 checklist.py  the advice of the production checklist (pure)
 without_systemd.py  the commands for an agent that systemd does not run
 examine.py    runs all probes concurrently, with a timeout
+judges/       the function of each test, by subject (pure)
 findings.py   the table of tests, and their evaluation against the facts (pure)
 """
