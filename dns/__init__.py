@@ -6,8 +6,12 @@
     message.py        wire format: parses queries, encodes and truncates replies          pure
     rate_limit.py     limits UDP replies to untrusted clients                             pure
     load_shedding.py  drops the datagrams of flooding senders                             pure
+    rotation.py       orders and encodes an answer's records for round-robin              pure
+    datacenters.py    selects the records of other datacenters                            pure
     source.py         the interface to the catalog
     resolver.py       turns a query packet into a reply, with caches and without sockets
+    watches.py        the watched catalog data, and the answers that depend on it
+    datacenter_planner.py  plans answers and failover across datacenters
     large_plans.py    plans the answers that need large data, in steps
     recurse.py        forwards other names to recursors
     serve.py          UDP and TCP sockets

@@ -27,8 +27,9 @@ from rostra.dns.load_shedding import Backlog
 from rostra.dns.message import SERVFAIL, ParsedRecord, Query, parse_query
 from rostra.dns.rate_limit import AMPLIFICATION_MAX, UNTRUSTED_BYTES_MAX, UntrustedClients, over_tcp
 from rostra.dns.recurse import Recursor
-from rostra.dns.resolver import AliasLookup, Count, Draw, Explain, Resolver, Wait
+from rostra.dns.resolver import AliasLookup, Count, Draw, Explain, Resolver
 from rostra.dns.source import Loading, Source
+from rostra.dns.watches import Wait
 from rostra.dns.wildcard import WildcardTransport
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.concurrency.ticks import until_tick_s

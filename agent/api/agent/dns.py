@@ -26,9 +26,10 @@ from rostra.dns.answer import AnswerPlan, DnsConfig, plan_query, plan_service, s
 from rostra.dns.datacenters import SiteInstances
 from rostra.dns.message import encode_host, encode_query, labels_of
 from rostra.dns.name import ALL, PEER, Kind, Lookup, parse_name
-from rostra.dns.resolver import Forward, Resolver, Wait
+from rostra.dns.resolver import Forward, Resolver
 from rostra.dns.source import Instance, Source
 from rostra.dns.text import read_reply, type_of
+from rostra.dns.watches import Wait
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.server.state.discovery.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.discovery.health import ConnectInstances, ServiceInstances
@@ -121,7 +122,7 @@ async def _explained(agent: Agent, text: str, kind: str, token: str) -> dict[str
         raise names.refusal
     source = source_for(agent, token)
     resolver = Resolver(config, source)
-    consulted = resolver.consulted = {}
+    consulted = resolver.datacenters.consulted = {}
     try:
         rcode, answer = await _ask(resolver, encode_query(name, qtype))
         lookup = parse_name(labels_of(name), qtype, config.zones, config.datacenter.lower())
@@ -174,7 +175,7 @@ async def _ask(resolver: Resolver, packet: bytes) -> tuple[str, list[dict[str, o
         is_ready = await reply.view.ready(READY_S)
         reply = resolver.resolve(packet, tcp=True, may_ask=False)
         if not is_ready and isinstance(reply, Wait):
-            if resolver.consulted:  # the explanation says which datacenter is missing
+            if resolver.datacenters.consulted:  # the explanation says which datacenter is missing
                 return "SERVFAIL", []
             raise NoLeader
     if isinstance(reply, Forward):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dnslib
 
-from rostra.dns.resolver import Resolver, Wait
+from rostra.dns.resolver import Resolver
+from rostra.dns.watches import Wait
 
 
 async def ask(resolver: Resolver, service: str) -> tuple[str, list[str], bool]:

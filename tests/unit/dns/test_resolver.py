@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 
 from rostra.dns.answer import DnsConfig
 from rostra.dns.message import read_answers
-from rostra.dns.resolver import RENEWED_ORDERS_MAX, Forward, Wait
+from rostra.dns.resolver import RENEWED_ORDERS_MAX, Forward
 from rostra.dns.source import Instance, Node
+from rostra.dns.watches import Wait
 from tests.support.agent.dns_queries import FakeQuery
 from tests.support.dns_floods import query
 

@@ -15,7 +15,8 @@ from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.views.dns_source import UNLISTED_MAX, CatalogSource
 from rostra.dns import datacenters
 from rostra.dns.answer import DnsConfig
-from rostra.dns.resolver import Resolver, Wait
+from rostra.dns.resolver import Resolver
+from rostra.dns.watches import Wait
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.discovery.prepared_query import SetQuery
 from rostra.wire.errors import Denied

@@ -13,8 +13,9 @@ from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.views.dns_source import NODES_AHEAD_MAX, CatalogSource, Place, make_instance
 from rostra.agent.views.large_data import SLICE_ROWS, computed
 from rostra.dns.answer import DnsConfig
-from rostra.dns.resolver import Resolver, Wait
+from rostra.dns.resolver import Resolver
 from rostra.dns.source import Instance
+from rostra.dns.watches import Wait
 from rostra.server.state.discovery.catalog import Deregister, Nodes, Register
 from rostra.server.state.discovery.coordinate import Coordinates, UpdateCoordinates
 from rostra.server.state.discovery.prepared_query import SetQuery
@@ -147,7 +148,7 @@ async def test_deregistered_service_does_not_exist_and_its_watch_is_released(dns
     dns.servers.apply(Deregister("n1", "web"))
     await eventually(lambda: dns.source.service("web") is None)
     assert (await dns.ask("web.service.consul")).header.rcode == 3
-    assert not dns.resolver._watched
+    assert not dns.resolver._watches.by_key
 
 
 async def change(dns: Dns, view: Any, node: str) -> None:

@@ -25,7 +25,8 @@ from rostra.agent.routes import all_routes
 from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.dns.answer import plan_texts
 from rostra.dns.message import encode_host
-from rostra.dns.resolver import Resolver, Wait
+from rostra.dns.resolver import Resolver
+from rostra.dns.watches import Wait
 from rostra.runtime.concurrency import slices
 from rostra.runtime.concurrency.slices import WorkQueue
 from rostra.server.state.discovery.catalog import Register
