@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
@@ -18,7 +18,7 @@ from typing import Any
 import orjson
 
 from rostra.acl.authorizer import Authorizer
-from rostra.agent.api.site_warnings import federated_datacenters, site_warnings, unknown_peers
+from rostra.agent.api.site_warnings import Rows, federated_datacenters, site_warnings, unknown_peers
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.config.check_entries import errors_of_new_write, read_entry_in_slices
 from rostra.agent.context import Agent
@@ -298,7 +298,7 @@ async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> 
         async with asyncio.timeout(_WARNINGS_S):
             for entry in written:
                 await next_slice()
-                found += [f"{title(entry)}: {text}" async for text in _about(request, agent, entry)]
+                found += [f"{title(entry)}: {text}" for text in await _warnings_of_entry(request, agent, entry)]
     return found[:ERRORS_MAX]
 
 
@@ -310,7 +310,9 @@ _BEFORE_NEWER_ARGUMENTS = ("0.3.", "0.4.0.dev0")
 _BEFORE_WORD = ("0.1.", "0.2.", "0.3.", "0.4.", "0.5.0.dev0")
 
 
-async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[str]:
+async def _warnings_of_entry(request: Request, agent: Agent, entry: Json) -> list[str]:
+    """Return the warnings about an entry that has been written. All reads use the writer's token."""
+
     async def rows(query: Query[object]) -> Mapping[Key, Row]:
         return (await agent.results.fetch(query, token=request.token)).rows
 
@@ -323,25 +325,41 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
         with suppress(RostraError):  # the writer may lack the permission to read them
             known |= entries_in(await rows(ConfigEntries(INTENTIONS, "*")))
     names_sites = any("Peer" in source for source in entry.get("Sources", ()))
-    for remark in remarks(entry, known.get, default_allow, await federated_datacenters(rows) if names_sites else ()):
-        yield str(remark)
+    federated = await federated_datacenters(rows) if names_sites else ()
+    return [
+        *map(str, remarks(entry, known.get, default_allow, federated)),
+        *_feature_level_warnings(agent, entry),
+        *([ONLY_TCP] if asks_http and not agent.is_remote and not agent.proxies.has_envoy else ()),
+        *await site_warnings(rows, datacenters_of(entry) - {agent.datacenter}, peers_of(entry)),
+        *await unknown_peers(rows, entry),
+        *await _older_agent_warnings(rows, agent, entry),
+        *_mesh_tls_warnings(entry),
+        *await _gateway_warnings(rows, entry),
+        *_expiry_warnings(entry),
+        *await _empty_subset_warnings(rows, entry, legs, known.get),
+    ]
+
+
+def _feature_level_warnings(agent: Agent, entry: Json) -> list[str]:
     if agent.servers.server_hello.get("level") in range(8) and entries.without_zeros_of_level_8(entry) != entry:
-        yield f"{entries.field_of_level_8(entry)} is ignored below feature level 8: write it again after the upgrade"
-    if asks_http and not agent.is_remote and not agent.proxies.has_envoy:
-        yield ONLY_TCP
-    for text in await site_warnings(rows, datacenters_of(entry) - {agent.datacenter}, peers_of(entry)):
-        yield text
-    for text in await unknown_peers(rows, entry):
-        yield text
+        return [f"{entries.field_of_level_8(entry)} is ignored below feature level 8: write it again after the upgrade"]
+    return []
+
+
+async def _older_agent_warnings(rows: Rows, agent: Agent, entry: Json) -> list[str]:
+    """Return a warning for each part of the entry that some agents are too old to apply."""
+    found = []
     if extensions_in([entry]) or (entry["Kind"] == "mesh" and "TLS" in entry):
         members = [read_row(MemberRow, row) for row in (await rows(Members())).values()]
         if older := sorted(one.name for one in members if one.version.startswith(_BEFORE_EXTENSIONS)):
             ignored = "TLS in the built-in proxy" if entry["Kind"] == "mesh" else "EnvoyExtensions"
-            yield f"agents before 0.3.0 ignore {ignored}: upgrade {len(older)} of them, such as {', '.join(older[:5])}"
+            found.append(
+                f"agents before 0.3.0 ignore {ignored}: upgrade {len(older)} of them, such as {', '.join(older[:5])}"
+            )
         others = (one for one in members if one.name != agent.local.node)
         older = sorted(one.name for one in others if one.version.startswith(_BEFORE_NEWER_ARGUMENTS))
         if older and any(map(has_newer_arguments, entry.get("EnvoyExtensions", ()))):
-            yield (
+            found.append(
                 "agents before 0.4.0 may skip builtin/ext-authz with these arguments, and then check no request: "
                 f"upgrade {len(older)} of them, such as {', '.join(older[:5])}"
             )
@@ -349,23 +367,46 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
         members = [read_row(MemberRow, row) for row in (await rows(Members())).values()]
         others = (one for one in members if one.name != agent.local.node and one.status != "left")
         if older := sorted(one.name for one in others if one.version.startswith(_BEFORE_WORD)):
-            yield f"agents before 0.5.0 {effect}: check {len(older)} of them, such as {', '.join(older[:5])}"
-    for text in tls_problems(entry.get("TLS", {})) if entry["Kind"] == "mesh" else ():
-        yield text.removeprefix("mesh: ")
+            found.append(f"agents before 0.5.0 {effect}: check {len(older)} of them, such as {', '.join(older[:5])}")
+    return found
+
+
+def _mesh_tls_warnings(entry: Json) -> list[str]:
+    problems = tls_problems(entry.get("TLS", {})) if entry["Kind"] == "mesh" else ()
+    return [text.removeprefix("mesh: ") for text in problems]
+
+
+async def _gateway_warnings(rows: Rows, entry: Json) -> list[str]:
+    """Return the warnings about a route or a destination that no gateway serves yet."""
+    found = []
     if entry["Kind"] in gateways.ROUTES:
         stored = entries_in(await rows(ConfigEntries(entry["Kind"], entry["Name"])))
         if waiting := gateways.waiting_status(stored.get(key_of(entry), {})):
-            yield waiting
+            found.append(waiting)
     if "Destination" in entry:
         terminating = entries_in(await rows(ConfigEntries("terminating-gateway"))).values()
         listed = {one["Name"].lower() for gateway in terminating for one in gateway.get("Services", ())}
         if not listed & {"*", entry["Name"].lower()}:
-            yield "Destination: intentions apply to it only once a terminating gateway lists this service"
-    if "Until" in entry and datetime.fromisoformat(entry["Until"]) < datetime.now(UTC):
-        yield "Until: that time is in the past"
+            found.append("Destination: intentions apply to it only once a terminating gateway lists this service")
+    return found
+
+
+def _expiry_warnings(entry: Json) -> list[str]:
+    is_past = "Until" in entry and datetime.fromisoformat(entry["Until"]) < datetime.now(UTC)
+    return ["Until: that time is in the past"] if is_past else []
+
+
+async def _empty_subset_warnings(
+    rows: Rows, entry: Json, legs: Iterable[tuple[str, str]], find: entries.Find
+) -> list[str]:
+    """Return a warning for each subset that selects no instance.
+
+    The subsets are those that the entry defines, and those that it routes to: each (service, subset) of `legs`.
+    """
+    found = []
     subsets = [(f"Subsets.{name}", entry["Name"], subset) for name, subset in entry.get("Subsets", {}).items()]
     for service, name in legs:
-        resolver = known.get(("service-resolver", service.lower()), {})
+        resolver = find(("service-resolver", service.lower())) or {}
         if name in resolver.get("Subsets", ()) and "Redirect" not in resolver and key_of(resolver) != key_of(entry):
             subsets.append((f"the subset {name} of {service}", service, resolver["Subsets"][name]))
     instances = {service: await rows(ConnectInstances(service)) for service in {one[1] for one in subsets}}
@@ -375,7 +416,10 @@ async def _about(request: Request, agent: Agent, entry: Json) -> AsyncIterator[s
             if Subset(subset.get("Filter", "")).selects(row):
                 break
         else:
-            yield f"{label}: it selects none of the {len(instances[service])} instances that are in the mesh now"
+            found.append(
+                f"{label}: it selects none of the {len(instances[service])} instances that are in the mesh now"
+            )
+    return found
 
 
 # -- discovery chains -------------------------------------------------------------------------------------------------
