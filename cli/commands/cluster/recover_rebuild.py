@@ -12,10 +12,10 @@ import shlex
 import socket
 import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.commands.cluster import recover_compare
@@ -32,19 +32,24 @@ from rostra.wire.errors import RostraError
 if TYPE_CHECKING:
     from rostra.agent.config import Config
     from rostra.server.backup.rebuild import Rebuild
+    from rostra.server.members.bootstrap_file import ServerInfo
     from rostra.server.state.tables import Tables
 
 #: How long a lost server's address may take to respond. A busy server must not pass for a lost one.
 PROBE_S = 10.0
 
 
+class _Tokens(NamedTuple):
+    """The ACL tokens of a rebuilt cluster. All fields are empty if it has no ACLs."""
+
+    management: str = ""  # the secret of the new management token
+    agent: str = ""  # the secret of this server's new agent token, if its configuration persists tokens
+    still_valid: Sequence[str] = ()  # the accessor IDs of the lost servers' agent tokens that were not deleted
+
+
 @despite_output_errors()
 def _rebuild(call: Call) -> None:
-    from rostra.agent.cluster.access import tokens
-    from rostra.agent.cluster.membership.node_settings import keeps_tokens
-    from rostra.runtime.storage.files import write_once
-    from rostra.server.backup.rebuild import Rebuild, check_empty
-    from rostra.server.state.federation.primary import followed
+    from rostra.server.backup.rebuild import Rebuild
     from rostra.wire.transport.dialing import set_source
 
     if not call.args or not call["recovery-key"]:
@@ -56,67 +61,109 @@ def _rebuild(call: Call) -> None:
         config, new_text = _configuration(call, saved.tables, origin.datacenter)
         rebuild = Rebuild(saved, config.hold)
         _check_configuration(call, config, rebuild, origin.datacenter)
-        directory = Path(config.data_dir)
-        name = config.node_name
-        address = config.advertise_addr or config.bind_addr
-        check_empty(directory)
-        if call["start"] and directory.exists() and directory.stat().st_uid != os.geteuid():
-            raise Failed(f"{directory} belongs to another user: omit -start, and start the agent as that user")
-        rebuild.check_name(name)
+        _check_data_directory(call, Path(config.data_dir))
+        rebuild.check_name(config.node_name)
         set_source(config.bind_addr)
         _check_no_server_runs(rebuild, origin.cluster_id)
         about_sites = _compare_with_linked_sites(rebuild, force=call["force"])
-        management = ""
-        own = ""
-        token_file = call["management-token-file"]
-        files = {}
-        still_valid = []
-        if rebuild.tables.acl.rows:
-            management = _management_secret(call)
-            rebuild.add_management_token(management)
-            if keeps_tokens(config):
-                own = rebuild.add_agent_token(name)
-                files[tokens.FILE_NAME] = json.dumps({"agent": own}).encode()
-                still_valid = rebuild.delete_lost_agent_tokens()
+        tokens = _add_tokens(call, config, rebuild)
         others = 0 if call["no-join-token"] else len(rebuild.lost) - 1
         invitation = rebuild.add_join_token(others) if others > 0 else b""
     for line in recover_compare.describe(losses):
         note(line)
     with failing("Error rebuilding the server"), _reported():
-        if management and token_file and not os.path.lexists(token_file):
-            write_once(Path(token_file), f"{management}\n".encode())
-        if new_text:
-            _write_configuration(Path(call["config-dir"]) / FILE_NAME, new_text, directory)
-        with _as_owner_of(directory):
-            server = rebuild.write(
-                directory, name, files=files, node_id=config.node_id, address=address, rpc_port=config.server_port
-            )
-    say(f"Rebuilt cluster {origin.cluster_id} from snapshot {origin.id}, with {name} as its only server.")
+        server = _write_files(call, config, new_text, rebuild, tokens)
+    say(f"Rebuilt cluster {origin.cluster_id} from snapshot {origin.id}, with {config.node_name} as its only server.")
     if about_sites:
         say("", *about_sites)
+    _show_management_token(call, rebuild, tokens.management)
+    _show_next_steps(call, tokens.still_valid)
+    if invitation:
+        say("", f"Within an hour, run `rostra init -join=-` on each other server ({others}), and paste this:", "")
+        say(f"    {rebuild.join_token(invitation, server)}")
+    _warn_of_new_address(config, rebuild)
+    if call["start"]:
+        say()
+        file = Path(call["config-dir"]) / FILE_NAME
+        start_in_background(call, file, Path(config.data_dir), config.node_name, tokens.agent or tokens.management)
+
+
+def _check_data_directory(call: Call, directory: Path) -> None:
+    from rostra.server.backup.rebuild import check_empty
+
+    check_empty(directory)
+    if call["start"] and directory.exists() and directory.stat().st_uid != os.geteuid():
+        raise Failed(f"{directory} belongs to another user: omit -start, and start the agent as that user")
+
+
+def _add_tokens(call: Call, config: Config, rebuild: Rebuild) -> _Tokens:
+    """Add a management token to the rebuilt state, and replace the lost servers' agent tokens if possible."""
+    from rostra.agent.cluster.membership.node_settings import keeps_tokens
+
+    if not rebuild.tables.acl.rows:
+        return _Tokens()
+    management = _management_secret(call)
+    rebuild.add_management_token(management)
+    if not keeps_tokens(config):
+        return _Tokens(management)
+    agent = rebuild.add_agent_token(config.node_name)
+    return _Tokens(management, agent, rebuild.delete_lost_agent_tokens())
+
+
+def _write_files(call: Call, config: Config, new_text: str, rebuild: Rebuild, tokens: _Tokens) -> ServerInfo:
+    """Write the management token's file, the configuration `new_text` if there is one, and the data directory."""
+    from rostra.agent.cluster.access.tokens import FILE_NAME as TOKENS_FILE_NAME
+    from rostra.runtime.storage.files import write_once
+
+    directory = Path(config.data_dir)
+    token_file = call["management-token-file"]
+    if tokens.management and token_file and not os.path.lexists(token_file):
+        write_once(Path(token_file), f"{tokens.management}\n".encode())
+    if new_text:
+        _write_configuration(Path(call["config-dir"]) / FILE_NAME, new_text, directory)
+    files = {TOKENS_FILE_NAME: json.dumps({"agent": tokens.agent}).encode()} if tokens.agent else {}
+    with _as_owner_of(directory):
+        return rebuild.write(
+            directory,
+            config.node_name,
+            files=files,
+            node_id=config.node_id,
+            address=_address(config),
+            rpc_port=config.server_port,
+        )
+
+
+def _show_management_token(call: Call, rebuild: Rebuild, secret: str) -> None:
+    from rostra.server.state.federation.primary import followed
+
+    token_file = call["management-token-file"]
     valid = "The primary's global tokens work" if followed(rebuild.tables) else "The snapshot's tokens still work"
-    if management and token_file:
+    if secret and token_file:
         say("", f"{valid}, and so does the management token in {token_file}.")
-    elif management:
+    elif secret:
         say("", f"{valid}. This new management token is shown only once:", "")
-        say(f"    {management}")
+        say(f"    {secret}")
+
+
+def _show_next_steps(call: Call, still_valid: Sequence[str]) -> None:
     if not call["start"]:
         say("", "Start the server, or its systemd units:", "")
         say(f"    rostra agent -config-dir={shlex.quote(call['config-dir'])}")
     if still_valid:
         say("", "These agent tokens of the lost servers are still valid. Delete each once no agent uses it:", "")
         say(*(f"    rostra acl token delete -accessor-id={accessor}" for accessor in still_valid))
-    if invitation:
-        say("", f"Within an hour, run `rostra init -join=-` on each other server ({others}), and paste this:", "")
-        say(f"    {rebuild.join_token(invitation, server)}")
-    if address not in (addresses := [lost.address for lost in rebuild.lost]):
+
+
+def _warn_of_new_address(config: Config, rebuild: Rebuild) -> None:
+    if _address(config) not in (addresses := [lost.address for lost in rebuild.lost]):
         note(f"Warning: the lost servers had other addresses ({', '.join(addresses)}). Clients reconnect only when an")
         note(
             "entry in their retry_join leads to a new server; otherwise change it, and send each client's agent SIGHUP."
         )
-    if call["start"]:
-        say()
-        start_in_background(call, Path(call["config-dir"]) / FILE_NAME, directory, name, own or management)
+
+
+def _address(config: Config) -> str:
+    return config.advertise_addr or config.bind_addr
 
 
 def _configuration(call: Call, tables: Tables, datacenter: str) -> tuple[Config, str]:
