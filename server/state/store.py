@@ -37,9 +37,8 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.transaction import Key, Tx, View
 from rostra.server.state.engine.watch_keys import parent_directories, watch_key_hash
-from rostra.server.state.federation.independence import is_newly_independent, record_independence
+from rostra.server.state.federation.owned_writes import record_owned_write
 from rostra.server.state.federation.primary_owned import OWNED_KINDS
-from rostra.server.state.federation.terms import record_change_in_term
 from rostra.server.state.history.recording import record_keys, record_objects
 from rostra.server.state.history.timeline import LISTED_TABLES, PendingEntries
 from rostra.server.state.isolation import Isolation, PartlyApplied
@@ -271,9 +270,7 @@ class Store:
         try:
             result = ("ok", (command if command is not None else decode(args)).apply(tx))
             if kind in OWNED_KINDS:
-                if is_newly_independent(self.tables):
-                    record_independence(tx)
-                record_change_in_term(tx)
+                record_owned_write(tx)
         except Unknown as e:
             raise UnknownEntry(f"a log entry that this version cannot apply: {e.message}") from None
         except RostraError as e:
