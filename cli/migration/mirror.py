@@ -1,4 +1,8 @@
-"""Makes one cluster's objects equal to the other's, again and again, and notices changes that bypass Rostra."""
+"""Makes one cluster's objects equal to the other's, again and again, and notices changes that bypass Rostra.
+
+The *source* is the cluster that is copied from, and the *target* the one that is written to. The target is Consul if a
+job's direction is "to-consul", and Rostra otherwise. `server/migration/__init__.py` defines the other terms.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +73,7 @@ class Mirror:
                     self._survey(resource, lists)
                     continue
                 self._copy(resource, lists, deletes=not resource.is_linked)
-            if resource.is_linked and lists.here.keys() - lists.there.keys():
+            if resource.is_linked and lists.target.keys() - lists.source.keys():
                 later.append(resource)
             if kind is Nodes:
                 self._follow_agents(resource)
@@ -112,37 +116,37 @@ class Mirror:
         }
 
     def _survey(self, resource: Resource[Any, Any], lists: Lists[Any]) -> None:
-        for name in sorted(lists.here.keys() - lists.there.keys()):
+        for name in sorted(lists.target.keys() - lists.source.keys()):
             if isinstance(resource, ACLS):
-                rows = lists.here[name] if isinstance(lists.here[name], list) else [lists.here[name]]
+                rows = lists.target[name] if isinstance(lists.target[name], list) else [lists.target[name]]
                 self._result["own"][f"{resource.name}: {name}"] = max(row["CreateIndex"] for row in rows)
             else:
                 self._result["pruned"].append(f"{resource.name}: {name}")
 
     def _lists(self, resource: Any) -> Lists[Any]:
         """List both clusters, without the objects that must be left alone."""
-        there, here = lists_of(resource)
-        resource.originals = there
+        source, target = lists_of(resource)
+        resource.originals = source
         prefix = f"{resource.name}: "
         own = {name.removeprefix(prefix) for name in self._job["own"] if name.startswith(prefix)}
-        self._result["shared"] += [prefix + name for name in own & there.keys() & here.keys()]
+        self._result["shared"] += [prefix + name for name in own & source.keys() & target.keys()]
         if isinstance(resource, Tokens) and self._job["direction"] != "survey":
-            in_rostra, in_consul = (there, here) if self._is_to_consul else (here, there)
+            in_rostra, in_consul = (source, target) if self._is_to_consul else (target, source)
             self._follow_logouts(in_consul, in_rostra)
             own |= {name for name, row in in_rostra.items() if AGENT_TOKEN.match(row["Description"])}
         if not self._is_to_consul:
-            return _without(Lists(there, here), own - there.keys())
+            return _without(Lists(source, target), own - source.keys())
         skipped = {name.removeprefix(prefix) for name in self._job["bypassed"] if name.startswith(prefix)}
         if isinstance(resource, Tokens):  # Consul does not need them, and Rostra may lack their secrets
-            skipped |= own - here.keys()
-        return _without(Lists(there, here), skipped)
+            skipped |= own - target.keys()
+        return _without(Lists(source, target), skipped)
 
     def _copy(self, resource: Resource[Any, Any], lists: Lists[Any], *, deletes: bool, retries: int = 2) -> None:
         equal = self._equal[resource.name]
-        listed = lists.there.keys() | lists.here.keys()
+        listed = lists.source.keys() | lists.target.keys()
         for name in equal.keys() - listed:
             del equal[name]
-        names = {name for name in (listed if deletes else lists.there) if equal.get(name) != self._rows(lists, name)}
+        names = {name for name in (listed if deletes else lists.source) if equal.get(name) != self._rows(lists, name)}
         if names and may_miss(self._consul):
             raise Failed("the Consul token lacks the policy global-management")
         if resource.name not in self._in_consul:
@@ -158,14 +162,14 @@ class Mirror:
         found = compare(resource, {}, math.inf, lists, writes=True, deletes=True, prunes=True)
         differ = found.differ
         if found.written:
-            lists = _only(Lists(lists.there, resource.listed(resource.target)), names)
+            lists = _only(Lists(lists.source, resource.listed(resource.target)), names)
             differ = compare(resource, {}, math.inf, lists).differ | differ
-        values = resource.load(self._consul, lists.here if self._is_to_consul else lists.there)
+        values = resource.load(self._consul, lists.target if self._is_to_consul else lists.source)
         known.update({name: values.get(name) for name in names})
-        equal.update({name: self._rows(lists, name) for name in lists.there.keys() - differ.keys()})
+        equal.update({name: self._rows(lists, name) for name in lists.source.keys() - differ.keys()})
         if differ and retries:
             now = self._lists(resource)
-            if any(now.there.get(name) != lists.there.get(name) for name in differ):  # it changed during the pass
+            if any(now.source.get(name) != lists.source.get(name) for name in differ):  # it changed during the pass
                 self._copy(resource, now, deletes=deletes, retries=retries - 1)
                 return
         for name, why in differ.items():
@@ -176,7 +180,7 @@ class Mirror:
                 self._result["differences"].append(f"{what} cannot be copied to Rostra: {why[:400]}")
 
     def _rows(self, lists: Lists[Any], name: str) -> tuple[object, object]:
-        rows = lists.there.get(name), lists.here.get(name)
+        rows = lists.source.get(name), lists.target.get(name)
         return rows[::-1] if self._is_to_consul else rows
 
     def _bypassed(self, resource: Resource[Any, Any], lists: Lists[Any]) -> set[str]:
@@ -184,11 +188,11 @@ class Mirror:
         if not self._is_to_consul or self._job["overwrites"]:
             return set()
         known = self._in_consul[resource.name]
-        wanted = resource.load(self._rostra, lists.there)
-        present = resource.load(self._consul, lists.here)
+        wanted = resource.load(self._rostra, lists.source)
+        present = resource.load(self._consul, lists.target)
         kept = set()
         for name in wanted.keys() | present.keys():
-            may_have_ended = _ends_by_itself(lists.there.get(name) or lists.here[name])
+            may_have_ended = _ends_by_itself(lists.source.get(name) or lists.target[name])
             if present.get(name) in (known.get(name), wanted.get(name)) or (may_have_ended and name not in present):
                 continue
             what = f"{'' if name in present else DELETED}{resource.name}: {name}"
@@ -222,4 +226,4 @@ def _only(lists: Lists[Any], names: set[str]) -> Lists[Any]:
 
 
 def _without(lists: Lists[Any], names: set[str]) -> Lists[Any]:
-    return _only(lists, (lists.there.keys() | lists.here.keys()) - names)
+    return _only(lists, (lists.source.keys() | lists.target.keys()) - names)

@@ -2,6 +2,8 @@
 
 They work in both directions, and include logins and the nodes of Consul's agents. A listed row changes whenever its
 object does, so that a pass can skip the others.
+
+`server/migration/__init__.py` defines the terms.
 """
 
 from __future__ import annotations

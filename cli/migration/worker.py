@@ -1,4 +1,7 @@
-"""The copier's main loop. It reads its settings and then one job per line from stdin, and ends with stdin."""
+"""The copier's main loop. It reads its settings and then one job per line from stdin, and ends with stdin.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Adding a deny would not do, because a longer prefix wins. The fenced rules begin with the original text as a comment, so
 they can be restored from Consul alone.
+
+`server/migration/__init__.py` defines the terms.
 """
 
 from __future__ import annotations

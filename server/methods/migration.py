@@ -1,4 +1,7 @@
-"""Handlers for a live migration from Consul. They import `server/migration/` only when a migration needs it."""
+"""Handlers for a live migration from Consul. They import `server/migration/` only when a migration needs it.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Consul's HTTP API, with keys and sessions as rows of Rostra's state."""
+"""Consul's HTTP API, with keys and sessions as rows of Rostra's state.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

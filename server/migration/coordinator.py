@@ -1,4 +1,7 @@
-"""Keeps the cluster that is not the home up to date, for one leader's term, and undoes an interrupted hold."""
+"""Keeps the cluster that is not the home up to date, for one leader's term, and undoes an interrupted hold.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

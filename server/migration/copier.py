@@ -2,6 +2,8 @@
 
 The copier reads both clusters through their HTTP APIs, and blocks while it does so. It reaches Rostra at the socket of
 this host's agent, with a token that lasts for one leader's term. Jobs and results are lines of JSON.
+
+`server/migration/__init__.py` defines the terms.
 """
 
 from __future__ import annotations

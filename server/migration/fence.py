@@ -1,4 +1,7 @@
-"""Applies and lifts the fence on Consul's ACL policies. Both are idempotent, so any leader can finish them."""
+"""Applies and lifts the fence on Consul's ACL policies. Both are idempotent, so any leader can finish them.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Deletes the hosts' tokens and their policies when a migration ends. `agent/front/tokens.py` creates them."""
+"""Deletes the hosts' tokens and their policies when a migration ends. `agent/front/tokens.py` creates them.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

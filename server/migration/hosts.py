@@ -1,4 +1,7 @@
-"""The leader's view of the hosts: their reports, and their acknowledgements of a hold."""
+"""The leader's view of the hosts: their reports, and their acknowledgements of a hold.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Copies Consul's keys and sessions to Rostra, while Consul is the home."""
+"""Copies Consul's keys and sessions to Rostra, while Consul is the home.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

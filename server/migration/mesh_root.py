@@ -1,4 +1,7 @@
-"""Gives Consul and Rostra one mesh root, so that their sidecars accept each other."""
+"""Gives Consul and Rostra one mesh root, so that their sidecars accept each other.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Begins a migration, and runs its coordinator whenever this server leads."""
+"""Begins a migration, and runs its coordinator whenever this server leads.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 A session from before the cut-over still exists in Consul, and is renewed there. Consul chooses session IDs itself, so a
 newer session gets a stand-in once it holds a lock. After the way back nobody renews a stand-in. It outlasts its
 session's TTL, so the previous holder has given up before another client can take the lock.
+
+`server/migration/__init__.py` defines the terms.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The status of a migration, as the HTTP API shows it."""
+"""The status of a migration, as the HTTP API shows it.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

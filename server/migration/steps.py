@@ -1,4 +1,7 @@
-"""The operator's steps from one phase to the next. Each names its obstacles before it changes anything."""
+"""The operator's steps from one phase to the next. Each names its obstacles before it changes anything.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

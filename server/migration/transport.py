@@ -1,4 +1,7 @@
-"""Sends HTTP requests to Consul, and moves to its next address after a failure."""
+"""Sends HTTP requests to Consul, and moves to its next address after a failure.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Keys are written in the order of their last change, each with a compare-and-set against what Consul is known to have.
 The marker key stores the index of Rostra up to which everything is copied. With it, a new leader can tell a change
 that is not copied yet from one that was made in Consul. Its value ends with the same kind of index for objects.
+
+`server/migration/__init__.py` defines the terms.
 """
 
 from __future__ import annotations

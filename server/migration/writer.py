@@ -1,4 +1,7 @@
-"""One leader's right to change the migration's state."""
+"""One leader's right to change the migration's state.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""RPC methods of a live migration from Consul. The leader serves them."""
+"""RPC methods of a live migration from Consul. The leader serves them.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 import re
 from collections.abc import Sequence

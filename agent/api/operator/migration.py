@@ -1,4 +1,7 @@
-"""`/v1/operator/migration`: the cluster's side of a live migration from Consul. Consul has no equivalent."""
+"""`/v1/operator/migration`: the cluster's side of a live migration from Consul. Consul has no equivalent.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

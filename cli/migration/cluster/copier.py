@@ -27,18 +27,20 @@ class Pass(NamedTuple):
 
 
 class Lists(NamedTuple, Generic[Listed]):
-    there: dict[str, Listed]  # in the source
-    here: dict[str, Listed]
+    """The listed objects of both clusters, by name."""
+
+    source: dict[str, Listed]
+    target: dict[str, Listed]
 
 
 def lists_of(resource: Resource[Listed, Value]) -> Lists[Listed]:
     try:
-        there = resource.listed(resource.source)
+        source = resource.listed(resource.source)
     except ApiError as e:
         if "ACL support disabled" not in e.text:
             raise
         return Lists({}, {})
-    return Lists(there, resource.listed(resource.target))
+    return Lists(source, resource.listed(resource.target))
 
 
 def compare(
@@ -56,26 +58,26 @@ def compare(
     `copied` maps each object's name to the digest of the last value that both clusters had. It is updated in place.
     `lists` limits the comparison to some objects.
     """
-    there, here = lists or lists_of(resource)
+    source, target = lists or lists_of(resource)
     done = 0
     written = 0
     differ = dict[str, str]()
-    names = iter(sorted(there))
+    names = iter(sorted(source))
     while batch := list(islice(names, resource.batch)):
         if time.monotonic() > until:
             raise Failed("the time limit of -within was reached; run the command again to resume")
         if lists is None:
-            progress(f"{done} of {len(there)} {resource.name}")
+            progress(f"{done} of {len(source)} {resource.name}")
         done += len(batch)
-        wanted = resource.load(resource.source, {name: there[name] for name in batch})
-        present = resource.load(resource.target, {name: here[name] for name in batch if name in here})
+        wanted = resource.load(resource.source, {name: source[name] for name in batch})
+        present = resource.load(resource.target, {name: target[name] for name in batch if name in target})
         other = {}
         for name, one in wanted.items():
             if refusal := resource.refusal(one):
                 differ[name] = refusal
                 continue
             if present.get(name) == one or (name not in resource.written and copied.get(name) == digest(one)):
-                continue  # equal, or changed only here
+                continue  # equal, or changed only in the target
             if name in resource.written and copied.get(name) == digest(one):
                 del copied[name]  # it was stored differently than sent, which is not a local change
             if name in copied and copied[name] != digest(present.get(name)):
@@ -84,21 +86,21 @@ def compare(
                 other[name] = one
         why = {name: _difference(one, present.get(name)) for name, one in other.items()}
         if writes and other:
-            why = resource.write_all(other, here)
+            why = resource.write_all(other, target)
             resource.written |= other.keys()
             written += len(other) - len(why)
             present |= {name: one for name, one in other.items() if name not in why}
         differ |= why
         if resource.is_copied:
             copied |= {name: digest(one) for name, one in wanted.items() if present.get(name) == one}
-    only_here = here.keys() - there.keys()
+    only_in_target = target.keys() - source.keys()
     is_pruned = prunes and resource.can_prune
-    gone = sorted(only_here if is_pruned else only_here & copied.keys())
-    why = {} if is_pruned else _why_kept(resource, {name: here[name] for name in gone}, copied, deletes=deletes)
-    why |= each([name for name in gone if name not in why], lambda name: resource.delete(name, here[name]))
-    for name in copied.keys() - there.keys() - why.keys() if writes else ():
+    gone = sorted(only_in_target if is_pruned else only_in_target & copied.keys())
+    why = {} if is_pruned else _why_kept(resource, {name: target[name] for name in gone}, copied, deletes=deletes)
+    why |= each([name for name in gone if name not in why], lambda name: resource.delete(name, target[name]))
+    for name in copied.keys() - source.keys() - why.keys() if writes else ():
         del copied[name]
-    return Pass(len(there), written + len(gone) - len(why), differ | why, sorted(only_here.difference(gone)))
+    return Pass(len(source), written + len(gone) - len(why), differ | why, sorted(only_in_target.difference(gone)))
 
 
 def _why_kept(
@@ -118,8 +120,8 @@ def _why_kept(
         return {}  # a revoked permission is deleted even if it was changed here
     return {
         name: "was deleted in Consul, but has changed here: delete it here, or recreate it in Consul"
-        for name, there in gone.items()
-        if digest(resource.load(resource.target, {name: there}).get(name)) != copied[name]
+        for name, listed in gone.items()
+        if digest(resource.load(resource.target, {name: listed}).get(name)) != copied[name]
     }
 
 

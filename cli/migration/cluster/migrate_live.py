@@ -1,4 +1,7 @@
-"""The steps of a live migration that concern the whole cluster, and `rostra migrate status`."""
+"""The steps of a live migration that concern the whole cluster, and `rostra migrate status`.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

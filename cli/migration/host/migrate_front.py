@@ -1,4 +1,7 @@
-"""The commands of a live migration that run on each host: `attach`, `front`, `sidecar` and `host`."""
+"""The commands of a live migration that run on each host: `attach`, `front`, `sidecar` and `host`.
+
+`server/migration/__init__.py` defines the terms.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The *home* is the cluster that accepts writes. One *writer*, the leader's coordinator (`server/migration/`), changes the
 phase. Each of its commands names its claim, so that a delayed command of an earlier writer changes nothing.
+
+`server/migration/__init__.py` defines the terms.
 """
 
 from __future__ import annotations
