@@ -14,7 +14,7 @@ from ipaddress import ip_address
 
 from rostra.agent.config import SETTINGS, Config, ConfigErrors
 from rostra.agent.settings.interfaces import interface_addresses
-from rostra.runtime.concurrency.ticks import next_tick
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
 from rostra.runtime.process import systemd

@@ -31,8 +31,8 @@ from rostra.dns.resolver import AliasLookup, Count, Draw, Explain, Resolver
 from rostra.dns.source import Loading, Source
 from rostra.dns.watches import Wait
 from rostra.dns.wildcard import WildcardTransport
+from rostra.runtime.clocks.ticks import until_tick_s
 from rostra.runtime.concurrency.tasks import Tasks
-from rostra.runtime.concurrency.ticks import until_tick_s
 from rostra.runtime.network import listeners
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging

@@ -27,8 +27,8 @@ from rostra.agent.proxycfg.revocation import TokenProblem
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.settings.table import Config
+from rostra.runtime.clocks.ticks import next_tick, until_tick_s
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
-from rostra.runtime.concurrency.ticks import next_tick, until_tick_s
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.metrics import Metrics

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from rostra.agent.envoy.admin import short_path
 from rostra.agent.envoy.supervision.succession import UNIT_PREFIX
-from rostra.runtime.concurrency.ticks import next_tick
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability import conditions
 
 SOCKET = "proxies.sock"

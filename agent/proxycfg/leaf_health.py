@@ -5,7 +5,7 @@ from __future__ import annotations
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.proxy_choice import service_of
-from rostra.runtime.concurrency.ticks import next_tick
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.tls.validity import CLOCK_REMEDY
 

@@ -38,8 +38,8 @@ from rostra.agent.definitions.fields import frozen
 from rostra.agent.registration import own_node
 from rostra.agent.registration.bounds import SERVERS_SERVICE, check_fields, in_commands, service_fields
 from rostra.agent.registration.inventory import Index
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.concurrency.tasks import Tasks, finish_all, wait_at_most
-from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
 from rostra.runtime.observability.metrics import Histogram, Metrics

@@ -70,8 +70,8 @@ from rostra.agent.registration.store import RegistrationStore
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
 from rostra.mesh.unapplied import refusals
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.concurrency.tasks import Tasks, finish_all
-from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.network.targets import ANYWHERE, Targets
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log

@@ -28,7 +28,7 @@ import orjson
 from rostra.agent.definitions.fields import frozen
 from rostra.agent.registration.wal import WriteAheadLog, folder_name, remove_file, write_whole
 from rostra.mesh.fields import Json
-from rostra.runtime.concurrency.ticks import next_tick
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.storage import damaged_files
 from rostra.wire.errors import Internal

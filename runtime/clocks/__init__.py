@@ -1,1 +1,1 @@
-"""The wall clock, which can be wrong or jump: how far to trust it, and how to wait for it."""
+"""Clocks: how far to trust the wall clock, how to wait for it, and the ticks of periodic work."""

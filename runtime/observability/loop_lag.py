@@ -19,7 +19,7 @@ import os
 import time
 from contextlib import suppress
 
-from rostra.runtime.concurrency.ticks import Pace
+from rostra.runtime.clocks.ticks import Pace
 from rostra.runtime.observability.metrics import Histogram
 
 DEFAULT_TICK_MS = 100

@@ -85,7 +85,7 @@ async def collect_periodically() -> None:
     """
     import asyncio  # here, because the proxy imports this module, and loads neither asyncio nor logging
 
-    from rostra.runtime.concurrency.ticks import Pace
+    from rostra.runtime.clocks.ticks import Pace
 
     at_start = sys.getallocatedblocks()
     pace = Pace(AGENT_YOUNG_INTERVAL_S, AGENT_IDLE_YOUNG_INTERVAL_S)
@@ -165,7 +165,7 @@ async def collect_young_objects() -> None:
     """
     import asyncio  # here, because the proxy imports this module, and loads neither asyncio nor logging
 
-    from rostra.runtime.concurrency.ticks import Pace
+    from rostra.runtime.clocks.ticks import Pace
 
     gc.freeze()
     gc.unfreeze()  # moves the loaded state to the oldest generation without scanning it

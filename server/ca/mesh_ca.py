@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.clocks.wall_clock import show_time
-from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.ca import issue, rotation

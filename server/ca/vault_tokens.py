@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rostra.runtime.concurrency.ticks import next_tick
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.ca.providers import call_provider
 from rostra.server.ca.seal_keys import SealKeys

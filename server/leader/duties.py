@@ -18,9 +18,9 @@ from collections import deque
 from collections.abc import Mapping
 from functools import partial
 
+from rostra.runtime.clocks.ticks import next_tick, until_tick_s
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
 from rostra.runtime.concurrency.tasks import TaskExited, Tasks, Work, wait_at_most
-from rostra.runtime.concurrency.ticks import next_tick, until_tick_s
 from rostra.server.leader.failed_sessions import FailedSessions
 from rostra.server.leader.node_health import REPORT_EVERY_S, NodeHealth
 from rostra.server.leader.session_expiry import SessionExpiry

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from contextlib import suppress
 
-from rostra.runtime.concurrency.ticks import next_tick
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.discovery.health_guard import AgeLosses

@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from itertools import islice
 
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.clocks.trusted_clock import is_in_future
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
-from rostra.runtime.concurrency.ticks import next_tick
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.access.acl import DeleteTokens, last_expiry_ms
 from rostra.server.state.federation.primary_owned import is_own_token

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
-from rostra.runtime.concurrency.ticks import next_tick
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.members.roster import Roster, Waiting, address_of, majority
 from rostra.server.node.server_node import ServerNode

@@ -14,8 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.clocks.trusted_clock import JUMP_S, Reading, agree
-from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
 from rostra.runtime.storage.damaged_files import read_expendable

@@ -15,8 +15,8 @@ import asyncio
 import secrets
 from contextlib import suppress
 
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.concurrency.slices import each_in_slices
-from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.runtime.tls.secret import Secret
 from rostra.server.ca.seal_keys import SealKeys

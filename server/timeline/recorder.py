@@ -15,9 +15,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TypeVar
 
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import wait_at_most
-from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.server.node.server_node import ServerNode
 from rostra.server.timeline.archive import BATCH_ROWS, Archive, is_host_error, row_of

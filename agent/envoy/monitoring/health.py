@@ -30,10 +30,10 @@ from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH, TERMINATING
 from rostra.mesh.proxy_limits import CANCELLATIONS
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import wait_at_most
-from rostra.runtime.concurrency.ticks import next_tick
 from rostra.runtime.observability import log as _log
 from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.server.state.engine.rows import ServiceRow

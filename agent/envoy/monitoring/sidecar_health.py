@@ -16,7 +16,7 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.monitoring.extension_health import ExtensionHealth
 from rostra.agent.proxycfg.placement import PUBLIC, Step
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, Compiled, Key
-from rostra.runtime.concurrency.ticks import next_tick
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability import log as _log
 from rostra.wire.errors import Timeout
 

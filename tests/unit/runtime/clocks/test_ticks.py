@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from rostra.runtime.concurrency import ticks
-from rostra.runtime.concurrency.ticks import Pace, until_tick_s
+from rostra.runtime.clocks import ticks
+from rostra.runtime.clocks.ticks import Pace, until_tick_s
 
 
 @pytest.fixture
