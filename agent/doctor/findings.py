@@ -356,7 +356,8 @@ TESTS = (
     Test(
         "server-ports",
         "all servers are reachable",
-        "start that server, or open its port (8300/tcp) between the two hosts",
+        "start that server, or open its port (8300/tcp) between the two hosts. If it runs, check whether its process"
+        " hangs. Restart no other server meanwhile",
         cluster.server_ports,
         needs=("servers",),
     ),

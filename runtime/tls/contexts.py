@@ -649,8 +649,8 @@ def explain(error: BaseException) -> str:
     if isinstance(error, ConnectionResetError | BrokenPipeError) and (not text or error.errno):
         # A peer that does not trust our certificate usually just disconnects, as do port scans and TCP checks.
         return (
-            "the peer closed the connection during the TLS handshake: a scan or a TCP check, or it does not trust our"
-            " certificate (is `encrypt` the same on both nodes?)"
+            "the peer closed the connection during the TLS handshake: a scan or a TCP check, it timed out, or it does"
+            " not trust our certificate (is `encrypt` the same on both nodes?)"
         )
     if isinstance(error, OSError) and error.strerror:
         return error.strerror[:1].lower() + error.strerror[1:]

@@ -115,7 +115,7 @@ def server_health(facts: Facts) -> Verdict:
     unreachable = [f"({one.address})" for one in facts.servers or () if one.unreachable]
     problems = [Problem(*one) for one in facts.api.sick_servers if not any(at in one[0] for at in unreachable)]
     if facts.api.sick_servers and not problems:
-        return NotRun("a server is unreachable")
+        return NotRun("; ".join(found for found, _ in facts.api.sick_servers) + " (see server-ports)")
     return problems
 
 

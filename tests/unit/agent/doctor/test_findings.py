@@ -101,6 +101,13 @@ def test_unreachable_server_is_reported_once() -> None:
     assert list(faults(facts)) == ["server-ports"]
 
 
+def test_frozen_server_is_named_with_a_remedy_for_a_running_process() -> None:
+    frozen = ServerStatus(S2.address, unreachable="timed out")
+    findings = {one.name: one for one in examine(replace(WELL, api=SICK, servers=(S1, frozen)))}
+    assert "server s2" in findings["server-health"].not_run.reason
+    assert "hangs" in findings["server-ports"].fix
+
+
 @pytest.mark.parametrize(
     ("other", "is_server", "expected"),
     [
