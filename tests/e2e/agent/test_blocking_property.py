@@ -448,7 +448,8 @@ async def test_no_route_goes_back_with_an_outdated_server_or_after_restarts(proc
 
     site.agents["c"].process.kill_tree()
     site.start("c")
-    await eventually(lambda: "connected to a server" in site.agents["c"].process.log, 60)
+    for line in ("connected to a server", "agent is running"):
+        await eventually(lambda line=line: line in site.agents["c"].process.log, 60)
     await read_all(is_blocking=True, outage_at=outage_at)
 
     site.start(*(server.name for server in site.others(outdated)))
