@@ -165,6 +165,11 @@ class Contact:
         is_counted_alike = self.has_reached_leader or is_start_expected
         return self.without_leader_s() >= (LOCK_DEADLINE_S + self._extra_s() if is_counted_alike else FIRST_CONTACT_S)
 
+    def is_within_raised_lock_deadline(self) -> bool:
+        """Return whether the agent has no leader, and a raised `session_failure_timeout` still protects its locks."""
+        is_waiting = self.phase is not Phase.CURRENT and self._extra_s() > 0
+        return is_waiting and not self.is_past_lock_deadline(is_start_expected=False)
+
     def have_holders_stopped(self) -> bool:
         return self.without_leader_s() >= LOCK_FREE_S + self._extra_s()
 

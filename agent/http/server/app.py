@@ -73,12 +73,14 @@ from rostra.runtime.observability.log import RateLimited, get
 from rostra.runtime.observability.metrics import Histogram
 from rostra.runtime.process import stored_sockets
 from rostra.runtime.tls import listener as tls_port
-from rostra.wire.errors import Denied
+from rostra.wire.errors import Denied, NoLeader
 from rostra.wire.reasons import Reason
 
 log = get("http")
 
 REQUEST_S = 30.0
+#: The pause before a lock holder's request is repeated. It may delay the holder's error by as much.
+LOCK_RETRY_S = 0.2
 #: The time that a typical read takes until it first waits.
 READ_STEP_S = 0.00005
 #: Refusals are logged at most this often for each address, with a count of those skipped.
@@ -323,10 +325,24 @@ class HttpServer:
             route = for_peer(route, request, self._agent.config)
         if is_streamed:
             request.pieces = self._pieces(connection, head, route)
-        serving = self._serve(connection, request, route)
-        if may_monitor_lock(request, route) and self._needs_servers(request, route):
-            serving = self.lock_clients.serve(request, serving)
-        return await serving, f"{method} {route.path}"
+        is_lock_client = may_monitor_lock(request, route) and self._needs_servers(request, route)
+        serve = self._serve_lock_client if is_lock_client else self._serve
+        return await serve(connection, request, route), f"{method} {route.path}"
+
+    async def _serve_lock_client(self, connection: Connection, request: Request, route: Route) -> Response:
+        """Serve a request that may monitor a lock, and repeat it while a raised failure timeout protects the lock.
+
+        An earlier error would end the lock: Consul's Go client stops renewing a session if a renewal fails more than
+        one TTL after the last success.
+        """
+        while True:
+            try:
+                return await self.lock_clients.serve(request, self._serve(connection, request, route))
+            except NoLeader:
+                if not self._agent.contact.is_within_raised_lock_deadline():
+                    raise
+            self._deadlines.extend(REQUEST_S)
+            await asyncio.sleep(LOCK_RETRY_S)
 
     def _needs_servers(self, request: Request, route: Route) -> bool:
         """Return whether a request about keys or sessions depends on this cluster's servers."""

@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.cluster.contact import Contact
 from rostra.server.state.discovery.catalog import Register
+from rostra.wire.errors import NoLeader
 
 
 async def create(api, body=None):
@@ -44,6 +46,33 @@ async def test_session_of_another_node_keeps_the_default_lock_deadline(api):
     api.agent.contact.has_foreign_sessions = False
     await api.put(f"/v1/session/renew/{foreign}", b"")
     assert api.agent.contact.has_foreign_sessions
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "outage_s", "status"), [(30, 20, 200), (30, 29, 500), (10, 7, 500)], ids=["held", "late", "default"]
+)
+@pytest.mark.parametrize("rpc", ["call", "fetch"])
+async def test_raised_failure_timeout_holds_the_requests_of_holders(serve, rpc, timeout_s, outage_s, status):
+    """Consul's Go client stops renewing if a renewal fails more than one TTL after the last success."""
+    now = [0.0]
+    contact = Contact(lambda: now[0])
+    contact.leader_reported()
+    contact.session_timeout_s = timeout_s
+    api = await serve(contact=contact)
+    session = await create(api)
+
+    async def fail_once(*arguments, **options):
+        delattr(api.servers, rpc)
+        contact.leader_lost()
+        now[0] = outage_s
+        raise NoLeader
+
+    setattr(api.servers, rpc, fail_once)
+    if rpc == "call":
+        reply = await api.put(f"/v1/session/renew/{session}")
+    else:
+        reply = await api.get(f"/v1/session/info/{session}?consistent")
+    assert (reply.status, now[0]) == (status, outage_s)
 
 
 async def test_fields_are_found_in_lower_case_too(api):
