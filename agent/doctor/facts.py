@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from rostra.agent.config import Config
-from rostra.wire.methods.status import SERVER_HEALTH_PART
+from rostra.wire.methods.status import SERVER_HEALTH_PART, SLOW_LEADER_PART
 
 
 class File(NamedTuple):
@@ -270,4 +270,4 @@ class Facts:
 
 def names_sick_server(part: str) -> bool:
     """Return whether the conditions of a part belong in `AgentStatus.sick_servers`."""
-    return part == SERVER_HEALTH_PART
+    return part in (SERVER_HEALTH_PART, SLOW_LEADER_PART)

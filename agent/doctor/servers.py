@@ -222,7 +222,8 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: Map
             said = check_hello(await first)
             answered = time.time()
     except (ssl.SSLError, ConnectionError, TimeoutError, OSError, ValueError) as e:
-        if is_tls or isinstance(e, ssl.SSLError | ValueError):
+        has_refused = is_tls and not isinstance(e, TimeoutError)
+        if has_refused or isinstance(e, ssl.SSLError | ValueError):
             return ServerStatus(address, distrust=explain(e))
         return ServerStatus(address, unreachable=explain(e))
     finally:

@@ -8,6 +8,7 @@ from rostra.server.leader.slow_disk import WINDOW_S, RecentWrites, Slowness, slo
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.log import RaftLog
 from rostra.wire.errors import RostraError
+from rostra.wire.methods.status import SLOW_LEADER_PART
 
 log = get("leader")
 
@@ -43,11 +44,12 @@ class SlowLeader:
     async def _act(self, raft: RaftLog, slow: Slowness) -> None:
         own_ms = round(slow.own_s * 1000)
         others_ms = round(slow.others_s * 1000)
-        problem = f"a write took {own_ms} ms on this server's disk, and {others_ms} ms on the other servers"
+        problem = f"a write took {own_ms} ms on the disk of server {self._node.name}, and {others_ms} ms on the others"
         if refusal := await self._transfer(raft):
             remedy = f"{_REMEDY} Meanwhile, run `rostra operator raft transfer-leader`."
-            conditions.report(PART, f"{problem}. It still leads: {refusal}", remedy, for_s=6 * WINDOW_S)
+            conditions.report(SLOW_LEADER_PART, f"{problem}. It still leads: {refusal}", remedy, for_s=6 * WINDOW_S)
             return
+        conditions.clear(SLOW_LEADER_PART)
         raft.recover_for(RECOVERY_S)
         log.warn("transferred leadership, because this server's disk is slow", own_ms=own_ms, others_ms=others_ms)
         outcome = f"It has transferred leadership, and avoids leading for {RECOVERY_S / 60:g} minutes"

@@ -8,10 +8,12 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.doctor.facts import names_sick_server
 from rostra.runtime.observability import conditions
 from rostra.server.leader import slow_disk, slow_leader
 from rostra.server.state.key_value.kv import SetKey
 from rostra.server.wiring.server import Server
+from rostra.wire.methods.status import SLOW_LEADER_PART
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
@@ -36,13 +38,13 @@ def delay_disk(server: Server, delay_s: float) -> None:
     writer.write = write_slowly
 
 
-async def reported_after_slow_writes(server: Server) -> str:
+async def reported_after_slow_writes(server: Server, part: str) -> str:
     """Delay the server's disk, and write until it reports that."""
     delay_disk(server, 0.3)
 
     async def problem() -> str:
         await server.node.own_write(SetKey("key", b"value"), hold_s=10)
-        return next((one.problem for one in conditions.current() if one.part == slow_leader.PART), "")
+        return next((one.problem for one in conditions.current() if one.part == part), "")
 
     return await eventually(problem, 30)
 
@@ -50,7 +52,7 @@ async def reported_after_slow_writes(server: Server) -> str:
 async def test_slow_leader_transfers_leadership_and_the_others_know_that_it_recovers(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         slow = await cluster.leading()
-        assert "It has transferred leadership" in await reported_after_slow_writes(slow)
+        assert "It has transferred leadership" in await reported_after_slow_writes(slow, slow_leader.PART)
         leader = await cluster.leading()
         assert leader is not slow
         await eventually(lambda: [p.id for p in leader.node.raft.peers() if p.is_recovering] == [slow.node.node_id])
@@ -63,7 +65,10 @@ async def test_setting_turns_the_transfer_into_a_report(tmp_path: Path) -> None:
         slow = await cluster.add(name, transfer_slow_leader=False)
         await eventually(lambda: sum(peer.is_up for peer in (cluster.leader() or slow).node.raft.peers()) == 2)
         await cluster.call("raft.transfer-leader", {"name": name})
-        assert "`transfer_slow_leader` is false" in await reported_after_slow_writes(slow)
+        problem = await reported_after_slow_writes(slow, SLOW_LEADER_PART)
+        assert "`transfer_slow_leader` is false" in problem
+        assert f"server {name}" in problem
+        assert names_sick_server(SLOW_LEADER_PART)
         assert slow.node.is_leader
 
 

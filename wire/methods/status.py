@@ -39,6 +39,8 @@ ConditionsRequest = TypedDict("ConditionsRequest", {"own": NotRequired[bool], "t
 SERVER_CONDITIONS = ReadMethod[ConditionsRequest, dict[str, Sequence[RowFields]]]("server.conditions")
 #: The part of the conditions that name a server which is not current. The leader and that server's agents report them.
 SERVER_HEALTH_PART = "server health"
+#: The part of the condition that names a leader which delays all writes, and has not transferred leadership.
+SLOW_LEADER_PART = "slow leader"
 SICK_SERVER_REMEDY = (
     "Check the process, the disk and the network of {server}, including port 8300/tcp between it and the other servers."
     " Restart no other server meanwhile."
