@@ -23,8 +23,13 @@ SETTLE_S = 60.0
 RECOUNTS = 6
 #: Longer than a chain of the retention times in `probe/low_limits.py`.
 POLL_S = 2.0
-#: Limited containers of varying length: the Raft log is limited in bytes, and a flow has a bucket for each latency.
-IGNORED = {"s1 rostra.server items Journal._entries", "c1 agent items FlowLog._present"}
+#: Limited containers of varying length: the Raft log is limited in bytes, the write times cover a fixed period, and a
+#: flow has a bucket for each latency.
+IGNORED = {
+    "s1 rostra.server items Journal._entries",
+    "s1 rostra.server items RecentWrites._writes",
+    "c1 agent items FlowLog._present",
+}
 PLANTED = {"c1 agent items rostra_planted.names", "c1 agent objects rostra_planted.Cycle"}
 
 

@@ -45,10 +45,6 @@ LOWERED = {
     "server.node.server_node": {"LOCK_DELAYS_MIN": 2},
     "server.node.token_cache": {"DROPPED_MAX": 8, "AGENTS_MAX": ENTRIES},
     "server.node.watch_queue": {"PACKED_BYTES_MAX": 0},
-    "server.raft.snapshotting": {
-        "Limits.__init__.snapshot_log_bytes": 20_000,
-        "Limits.__init__.log_bytes_max": 120_000,
-    },
     "server.state.discovery.event": {"EVENTS_KEPT": ENTRIES},
     "server.state.history.versions": {"LimitsRow.bytes_for": lambda limits, kind: 5000},
     "server.state.key_value.lock": {"PAST_HOLDS_KEPT": ENTRIES},
@@ -69,6 +65,8 @@ def install(on_import: Callable[[ModuleType], None]) -> None:
                 _replace(module, path, value)
         if module.__name__ == "rostra.runtime.caches.limited_map":
             _lower_maps(module.LimitedMap)
+        if module.__name__ == "rostra.server.raft.snapshotting":  # the defaults of a struct cannot be replaced
+            module.Limits = functools.partial(module.Limits, snapshot_log_bytes=20_000, log_bytes_max=120_000)
 
     SourceFileLoader.exec_module = execute_and_lower
 
