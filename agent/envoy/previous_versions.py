@@ -15,6 +15,7 @@ from pathlib import Path
 
 from rostra.agent.xds.session import Encoded
 from rostra.agent.xds.shapes import Key
+from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.observability import log as _log
 from rostra.runtime.storage.files import write_durably
 
@@ -32,6 +33,8 @@ class PreviousVersions:
         self._path = path
         self._saved: dict[Key, str] | None = None
         self._lock = asyncio.Lock()
+        self._saving: asyncio.Task[None] | None = None
+        self._thread = SideThreads(1, "previous-versions")
         self._rejected_at: dict[Key, float] = {}
         self.versions: dict[Key, Encoded] = {}
 
@@ -47,24 +50,37 @@ class PreviousVersions:
         async with self._lock:
             if self._saved is None:
                 self.versions = await asyncio.to_thread(self._read) if self._path else {}
-                self._saved = {key: one.version for key, one in self.versions.items()}
+                self._saved = _version_names(self.versions)
 
-    async def save(self) -> None:
-        async with self._lock:
-            storable = {key: one for key, one in self.versions.items() if not one.is_certificate}
-            versions = {key: one.version for key, one in storable.items()}
-            if self._path and versions != self._saved:
-                self._saved = versions
-                try:
-                    await asyncio.to_thread(_write, self._path, storable)
-                except OSError as error:
-                    _limited.warn("cannot store the resources that Envoy last accepted", reason=str(error))
+    def save(self) -> None:
+        """Store changed versions in the background. A hung disk must not keep a deny from Envoy."""
+        if self._path and (self._saving is None or self._saving.done()) and self._has_changes():
+            self._saving = asyncio.create_task(self._write_changes(self._path))
+
+    async def _write_changes(self, path: Path) -> None:
+        while self._has_changes():
+            storable = self._storable()
+            self._saved = _version_names(storable)
+            try:
+                await self._thread.run(_write, path, storable)
+            except OSError as error:
+                _limited.warn("cannot store the resources that Envoy last accepted", reason=str(error))
+
+    def _storable(self) -> dict[Key, Encoded]:
+        return {key: one for key, one in self.versions.items() if not one.is_certificate}
+
+    def _has_changes(self) -> bool:
+        return _version_names(self._storable()) != self._saved
 
     def _read(self) -> dict[Key, Encoded]:
         with suppress(OSError, ValueError, TypeError):
             stored = json.loads(self._path.read_bytes()) if self._path else ()
             return {(kind, name): Encoded(str(version), b"", body=dict(body)) for kind, name, version, body in stored}
         return {}
+
+
+def _version_names(versions: dict[Key, Encoded]) -> dict[Key, str]:
+    return {key: one.version for key, one in versions.items()}
 
 
 def _write(path: Path, versions: dict[Key, Encoded]) -> None:

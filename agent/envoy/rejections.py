@@ -69,7 +69,7 @@ class Rejections:
             is_unwanted = session.wanted(key) is None and not key[1].startswith(session.unknown)
             if is_unwanted or (session.answer_to(key) == "" and self._previous.has_expired(key)):
                 del self._previous.versions[key]
-        await self._previous.save()
+        self._previous.save()
         return is_due
 
     def parts_of(self, key: Key) -> list[RejectedPart]:

@@ -22,4 +22,9 @@ SCHEDULES: dict[str, list[Event]] = {
     "rejected-route": [Event("rejected entries", "c1", for_s=15, seed=19861)],
     # 0.5.0.dev1: a reload replaced Envoy by one that had rejected its routes.
     "reload-after-rejection": [Event("rejected entries", "c1", for_s=25, seed=35438), Event("reload", LEADER, 2.7)],
+    # 0.5.0: after a rejection, a hung disk kept all later intentions from that host's Envoy.
+    "rejection-on-hung-disk": [
+        Event("hung disk", "c2", for_s=28.5),
+        Event("rejected entries", "c2", 8.6, for_s=16.5, seed=4848),
+    ],
 }

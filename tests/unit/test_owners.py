@@ -38,6 +38,7 @@ SEEN = {
     ("agent.cluster.caching.cache", "_read_by_stream"): "waited for by all who asked the question",
     ("agent.cluster.connection.sick_servers", "_compare"): "waited for or cancelled by the same function",
     ("agent.envoy.ads", "_feed"): "waited for by the same function: the stream ends, and Envoy calls again",
+    ("agent.envoy.previous_versions", "save"): "logs a failed write; the next change starts it again",
     ("agent.registration.local", "done"): "waited for by the caller",
     ("agent.registration.local_files", "_commit"): "gives each who waits its outcome, whatever fails",
     ("agent.http.server.connection", "_wake"): "logs its own errors, and ends with its connection",
