@@ -326,20 +326,16 @@ class HttpServer:
         if is_streamed:
             request.pieces = self._pieces(connection, head, route)
         is_lock_client = may_monitor_lock(request, route) and self._needs_servers(request, route)
-        serve = self._serve_lock_client if is_lock_client else self._serve
-        return await serve(connection, request, route), f"{method} {route.path}"
-
-    async def _serve_lock_client(self, connection: Connection, request: Request, route: Route) -> Response:
-        """Serve a request that may monitor a lock, and repeat it while a raised failure timeout protects the lock.
-
-        An earlier error would end the lock: Consul's Go client stops renewing a session if a renewal fails more than
-        one TTL after the last success.
-        """
         while True:
+            serving = self._serve(connection, request, route)
+            if is_lock_client:
+                serving = self.lock_clients.serve(request, serving)
             try:
-                return await self.lock_clients.serve(request, self._serve(connection, request, route))
+                return await serving, f"{method} {route.path}"
             except NoLeader:
-                if not self._agent.contact.is_within_raised_lock_deadline():
+                # Consul's Go client stops renewing a session if a renewal fails more than one TTL after the last
+                # success. So the request is repeated for as long as a raised failure timeout protects the lock.
+                if not (is_lock_client and self._agent.contact.is_within_raised_lock_deadline()):
                     raise
             self._deadlines.extend(REQUEST_S)
             await asyncio.sleep(LOCK_RETRY_S)
