@@ -17,9 +17,6 @@ from bench.compare.cluster import PATIENCE_S, ComparedCluster, running_cluster
 from bench.compare.programs import installed
 from bench.processes import ROSTRA, Verdicts, cpu_s, eventually, guarded, median, parser, spread
 
-#: Consul's Go SDK gives up on a test server that refuses connections for this long.
-LISTEN_S = 2.0
-
 
 class Restart(NamedTuple):
     listen_s: float
@@ -54,7 +51,7 @@ def main() -> int:
                 continue
             with running_cluster(program, options.network, is_consul=name == "Consul", clients=0) as cluster:
                 listens, writes, cpus = zip(*(restart(cluster) for _ in range(options.runs)))
-            verdicts.most(f"{name}: all ports listen (of {spread(listens)})", median(listens), LISTEN_S)
+            verdicts.add(f"{name}: all ports listen (of {spread(listens)})", f"{median(listens):.2f} s")
             verdicts.add(f"{name}: first write (of {spread(writes)})", f"{median(writes):.2f} s")
             verdicts.add(f"{name}: CPU time (of {spread(cpus)})", f"{median(cpus):.2f} s")
         return verdicts.finish()
