@@ -1,4 +1,4 @@
-"""What a site records after a write of a kind that belongs to the primary datacenter (see `primary_owned.py`)."""
+"""Updates the federation state after a write of data that the primary datacenter owns (see `primary_owned.py`)."""
 
 from __future__ import annotations
 
