@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from bench.fleet.layout import BEACON, PREFIX, STAMP, Layout
-from bench.fleet.light import SPEAKER, LightAgent, Tally
+from bench.fleet.light import SPEAKER, LightAgent, Tally, dial_as_on_own_hosts
 from bench.fleet.tokens import MANAGEMENT
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.server.state.discovery.catalog import SERF_HEALTH, Nodes, Register, ServiceNames
@@ -220,6 +220,9 @@ class Crowd:
         results = next(iter(self._agents.values())).parts.results
         rows = (await results.fetch(ListKeys(LOCKS), token=self._operator.token)).rows
         return sum(bool(read_row(KVRow, row).session) for row in rows.values())
+
+    async def prepare_to_move(self) -> None:
+        dial_as_on_own_hosts(self._agents.values())
 
     async def begin_reads(self) -> None:
         """Start a default read at every agent."""

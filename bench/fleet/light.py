@@ -10,7 +10,7 @@ import asyncio
 import random
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import ContextVar
 from functools import lru_cache, partial
@@ -182,6 +182,17 @@ _OUTPUT = CheckRow._fields.index("output")
 
 def _without_indexes(instance: Any) -> Any:
     return instance[:2], [read_row(CheckRow, check)._replace(modify_index=0) for check in instance[2]]
+
+
+def dial_as_on_own_hosts(agents: Iterable[LightAgent]) -> None:
+    """Remove two delays from the next connections, which the agents have only because they share this process.
+
+    One is the limit on concurrent handshakes. The other is the first rebuild of each TLS context after a change of the
+    trusted CAs, which takes a few milliseconds, and which real agents do in parallel.
+    """
+    _Link.dials = nullcontext()
+    for agent in agents:
+        agent.node.client_context().renew()
 
 
 def lighten(dials_at_once: int = 0) -> None:

@@ -257,6 +257,7 @@ def sick_server(stage: Any, options: Namespace, to: Verdicts) -> None:
     """Hang the disk of the follower with the most agents, while each agent holds a lock."""
     _populate(stage)
     stage.tell("lock")
+    stage.tell("prepare_to_move")
     server = _a_server(stage, leads=False)
     health = stage.ask("health")
     held = sum(one.get(server, 0) for one in stage.tell("where"))
