@@ -47,9 +47,9 @@ class SlowLeader:
         problem = f"a write took {own_ms} ms on the disk of server {self._node.name}, and {others_ms} ms on the others"
         if refusal := await self._transfer(raft):
             remedy = f"{_REMEDY} Meanwhile, run `rostra operator raft transfer-leader`."
-            conditions.report(SLOW_LEADER_PART, f"{problem}. It still leads: {refusal}", remedy, for_s=6 * WINDOW_S)
+            if self._node.is_leader:  # the end of the leadership clears this report
+                conditions.report(SLOW_LEADER_PART, f"{problem}. It still leads: {refusal}", remedy, for_s=6 * WINDOW_S)
             return
-        conditions.clear(SLOW_LEADER_PART)
         raft.recover_for(RECOVERY_S)
         log.warn("transferred leadership, because this server's disk is slow", own_ms=own_ms, others_ms=others_ms)
         outcome = f"It has transferred leadership, and avoids leading for {RECOVERY_S / 60:g} minutes"

@@ -23,6 +23,7 @@ from rostra.server.wiring.lifetime import EXIT_CANNOT, EXIT_DAMAGED, Lifetime
 from rostra.server.wiring.log_position import LogPosition
 from rostra.server.wiring.parts import Parts
 from rostra.wire.errors import RostraError
+from rostra.wire.methods.status import SLOW_LEADER_PART
 from rostra.wire.transport.connection import FrameConnection
 
 log = logging.get("server")
@@ -126,6 +127,8 @@ class RaftRunner:
         log.info("leadership", leader=name or "none", term=term, mine=is_leader)
         self._parts.node.role_changed(is_leader, leader_id, term)
         self._parts.leader.role_changed()
+        if not is_leader:
+            conditions.clear(SLOW_LEADER_PART)
 
     def _note_start(self, cluster_id: str) -> None:
         """Record this start of the server in its data directory, before any Raft message is sent. Raises OSError.

@@ -58,7 +58,7 @@ async def test_slow_leader_transfers_leadership_and_the_others_know_that_it_reco
         await eventually(lambda: [p.id for p in leader.node.raft.peers() if p.is_recovering] == [slow.node.node_id])
 
 
-async def test_setting_turns_the_transfer_into_a_report(tmp_path: Path) -> None:
+async def test_setting_turns_the_transfer_into_a_report_that_ends_with_the_leadership(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         name = cluster.followers()[0].settings.node_name
         await cluster.stop(name)
@@ -70,6 +70,9 @@ async def test_setting_turns_the_transfer_into_a_report(tmp_path: Path) -> None:
         assert f"server {name}" in problem
         assert names_sick_server(SLOW_LEADER_PART)
         assert slow.node.is_leader
+
+        await cluster.call("raft.transfer-leader", {"name": cluster.followers()[0].settings.node_name})
+        await eventually(lambda: SLOW_LEADER_PART not in {one.part for one in conditions.current()})
 
 
 async def test_servers_elect_a_leader_although_every_sync_outlasts_the_election_timeout(tmp_path: Path) -> None:
