@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from rostra.wire.feature_level import LEVEL
 from tests.replay.facts import Facts
 from tests.replay.steps import SCENARIOS, Step, steps_of
 from tests.support.processes import REPO, processes
@@ -24,7 +25,7 @@ RECORDED = [version for version, level in LEVELS.items() if level >= 3]
 INTERFACE = "interface"
 ALL_SCENARIOS = [INTERFACE, *sorted(path.name for path in SCENARIOS.iterdir())]
 #: The feature levels of the scenarios that not every release can play.
-_SINCE = {"sites": 5, "unapplied": 5, "history": 6, "level-7": 7, "released": 7, "level-8": 8, "level-9": 9}
+_SINCE = {"sites": 5, "unapplied": 5, "history": 6, "released": 7} | {f"level-{n}": n for n in range(7, LEVEL + 1)}
 TRANSCRIPTS = REPO / "build/replay"
 
 
