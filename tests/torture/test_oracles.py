@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from rostra.mesh.expressions import error_in
 from tests.support.processes import REPO, eventually, processes
 from tests.torture import promises
 from tests.torture.events import KINDS
+from tests.torture.events.entries import REJECTED, UNUSUAL
 from tests.torture.events.sabotage import SABOTAGE
 from tests.torture.locks import ALONE, OVERLAP, holder_program
 from tests.torture.promises import Promise, Record
@@ -25,6 +27,11 @@ def reach_of(touched=None, cuts=()):
     for cut in cuts:
         reach.cut(*cut.split())
     return reach
+
+
+@pytest.mark.parametrize("expression", [*UNUSUAL, REJECTED])
+def test_expressions_of_the_events_are_valid(expression):
+    assert not error_in(expression)
 
 
 def test_seed_repeats_its_rounds_and_draws_every_kind():

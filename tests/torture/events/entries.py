@@ -13,7 +13,7 @@ from tests.torture.events.injection import LEADER, Injection, kind
 from tests.torture.fleet import CLIENTS
 
 #: Valid regular expressions for a path that no probe requests.
-UNUSUAL = ("/отчёты/.*", "/%E2%82%AC.*", r"/[\x{4e00}-\x{9fa5}]+", "/(?i)ß{2,3}", r"/\Qa.b\E", "/(?:a|b){200}")
+UNUSUAL = ("/отчёты/.*", "/%E2%82%AC.*", r"/目[\x80-\xff]+", "/(?i)ß{2,3}", r"/\Qa.b\E", "/(?:a|b){200}")
 #: `tests/support/rejecting` damages this one on its way to Envoy.
 REJECTED = "/poison.*"
 DELETED_KEYS = 1920
