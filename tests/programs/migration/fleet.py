@@ -147,10 +147,11 @@ class Fleet:
             wait_until(f"{host.name} has left", partial(self._has_left, cluster, host, is_graceful))
 
     def _has_left(self, cluster: ConsulCluster | RostraCluster, host: Host, is_graceful: bool) -> bool:
-        node = cluster.ask("GET", f"catalog/node/{host.name}")
-        if node and not is_graceful and (cluster is self.rostra or self.has_failed(cluster, host)):
+        # `catalog/node/c6` would also find a node whose ID begins with "c6".
+        is_listed = any(node["Node"] == host.name for node in cluster.ask("GET", "catalog/nodes"))
+        if is_listed and not is_graceful and (cluster is self.rostra or self.has_failed(cluster, host)):
             cluster.ask("PUT", f"agent/force-leave/{host.name}")
-        assert not node, f"{type(cluster).__name__} still has {node}"
+        assert not is_listed, f"{type(cluster).__name__} still has {host.name}"
         return True
 
     def has_failed(self, cluster: ConsulCluster | RostraCluster, host: Host) -> bool:
