@@ -30,6 +30,13 @@ IGNORED = {
     "s1 rostra.server items RecentWrites._writes",
     "c1 agent items FlowLog._present",
 }
+#: The limited caches may hold one compiled ACL policy more than before, and it can have more rules than NOISE. The
+#: policies themselves are still counted.
+IGNORED |= {
+    "c1 agent items CompiledPolicy.grants",
+    "c1 agent items CompiledPolicy.listed",
+    "c1 agent objects rostra.acl.rules.Grant",
+}
 PLANTED = {"c1 agent items rostra_planted.names", "c1 agent objects rostra_planted.Cycle"}
 
 
