@@ -152,7 +152,7 @@ def test_a_restarted_agent_answers_each_token_as_the_servers_did(processes, vers
 @pytest.mark.long
 def test_default_settings_answer_only_stale_and_cached_reads_of_services(processes):
     site = Site(processes, ["s1"])
-    assert site.client.dig("db.service.consul")
+    eventually("DNS has retried its token, which is new", lambda: site.client.dig("db.service.consul"))
     site.wait_for_disk("dns", "('far', 'db')")
     site.wait_for_disk("catalog", "('far', 'web')")
     site.cut_power()
