@@ -13,7 +13,7 @@ import asyncio
 import ipaddress
 import os
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from ssl import SSLContext, SSLError
 from typing import Any, NamedTuple
@@ -124,7 +124,7 @@ def fetch(
         if proxy := proxy_for(parts, {} if direct else os.environ):
             where += f" (through the proxy {proxy.hostname})"
         with ExitStack() as sockets:
-            return event_loop.run(send(_request_options(parts, proxy, trust)))
+            return _run(send(_request_options(parts, proxy, trust)))
     except TimeoutError as error:
         reason = f"{names.failed_lookup(error) or 'timed out'} after {timeout_s:.1f} s"
         if direct and isinstance(error, aiohttp.ConnectionTimeoutError):
@@ -141,6 +141,16 @@ def fetch(
         if isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientPayloadError):
             kind = ConnectionFailed
     raise kind(f"{where}: {reason}")
+
+
+def _run(request: Coroutine[object, object, Fetched]) -> Fetched:
+    try:
+        return event_loop.run(request)
+    except Exception as error:
+        cause: BaseException | None = error
+        while cause is not None:  # the cycle between an error and its task would keep a whole event loop in memory
+            cause = cause.with_traceback(None).__context__
+        raise
 
 
 def proxy_for(url: SplitResult, environment: Mapping[str, str]) -> SplitResult | None:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import base64
+import gc
+import socket
 import socketserver
 import threading
 from contextlib import contextmanager, suppress
 from itertools import chain, repeat
+from types import TracebackType
 from urllib.parse import urlsplit
 
 import pytest
@@ -119,3 +122,24 @@ def test_refusal_of_a_proxy_does_not_show_its_password(monkeypatch):
         with pytest.raises(Unreachable, match="status 407") as raised:
             fetch("https://id.example", "", {}, timeout_s=30)
     assert "hidden" not in str(raised.value)
+
+
+@pytest.mark.parametrize("is_listening", [False, True], ids=["refused", "timed out"])
+def test_failed_request_leaves_no_traceback_in_a_reference_cycle(is_listening):
+    def count_tracebacks():
+        return sum(type(one) is TracebackType for one in gc.get_objects())
+
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        if is_listening:
+            silent.listen()
+        gc.collect()
+        gc.disable()  # a large process scans only young objects
+        try:
+            before = count_tracebacks()
+            with suppress(Unreachable):
+                fetch(f"http://127.0.0.1:{silent.getsockname()[1]}", "", {}, timeout_s=0.1)
+                pytest.fail("the request succeeded")
+            assert count_tracebacks() == before
+        finally:
+            gc.enable()
