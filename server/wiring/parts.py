@@ -192,7 +192,7 @@ class Parts:
                 "bootstrap entries": entries.report,
                 "departed nodes": Departures(node, s.reconnect_timeout_s, self.enrolment.sign_of_life).run_once,
                 "history pruning": HistoryPruning(node).run_once,
-                "slow leader": SlowLeader(node, may_transfer=s.transfer_slow_leader).run_once,
+                "disk comparison": SlowLeader(node, may_transfer=s.transfer_slow_leader).run_once,
             },
         )
 
