@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 
 import pytest
 
+from rostra.agent.cluster.membership.join import discover
+from rostra.runtime.tls.identity import NodeIdentity
 from tests.support.processes import Agent, ProcessCluster, Processes, dig_short, eventually, send
 from tests.support.slow_sync import SlowSync, compiled
 
@@ -23,6 +26,11 @@ def conditions(agent: Agent) -> str:
     return agent.api.get("/v1/agent/conditions").text
 
 
+def servers_known_to(agent: Agent, cluster: ProcessCluster) -> int:
+    identity = NodeIdentity.open(cluster.agents["c1"].data_dir, "c1", [cluster.secret])
+    return len(asyncio.run(discover([agent.host], identity, port=cluster.ports.serf)))
+
+
 @pytest.mark.parametrize("illness", ["hung disk", "frozen process"])
 def test_agents_leave_a_sick_follower_and_no_read_fails(processes: Processes, illness: str) -> None:
     library = compiled(processes.directory) or pytest.skip("needs a C compiler")
@@ -36,6 +44,7 @@ def test_agents_leave_a_sick_follower_and_no_read_fails(processes: Processes, il
     sick = cluster.agents[server_of(client)]
     leader = cluster.others(sick)[0]
     cluster.lead(leader.name)
+    eventually("the new cluster's servers are known", lambda: servers_known_to(sick, cluster) == len(SERVERS))
     pid = int(sick.api.get("/v1/agent/self").json()["Stats"]["core"]["pid"])
 
     def publish(address: str) -> None:
