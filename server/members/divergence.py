@@ -131,15 +131,16 @@ class DivergenceMonitor:
                 self._stop_permanently(index, self._stop)
                 return
 
-    def _own_checksums(self) -> Checksums:
+    def _message(self, own: Mapping[int, int]) -> Checksums:
         can_vote = self._node.raft is not None and not self._is_withholding
-        return {"build": self._build, "spans": list(self._node.store.span_checksums().items()) if can_vote else []}
+        return {"build": self._build, "spans": list(own.items()) if can_vote else []}
 
     async def _exchange(self, peer: Peer, args: Checksums, caller: Caller | None) -> Checksums:
         if peer.role != "server":
             raise Denied("only servers may compare checksums")
-        self._compare(peer.node_id, args)  # the caller may have stopped before this server's next round
-        return self._own_checksums()
+        own = self._node.store.span_checksums()
+        self._compare(own, peer.node_id, args)  # the caller may have stopped before this server's next round
+        return self._message(own)
 
     async def _compare_all(self, raft: RaftLog) -> int | None:
         """Exchange checksums with the other servers. Return an index at which this server is outvoted, or None."""
@@ -147,8 +148,10 @@ class DivergenceMonitor:
         members = raft.members
         names = {member.id: member.name for member in members}
         others = [(i, client) for i in names if (client := node.peer(i)) and client.level >= CHECKSUMS_LEVEL]
-        replies = await call_servers(others, COMPARE_CHECKSUMS, self._own_checksums(), timeout_s=ASK_S)
-        differing = {names[server_id]: self._compare(server_id, reply) for server_id, reply in replies}
+        # Compare what was sent, not later spans. Then the others find the same difference, and can report the stop.
+        own = node.store.span_checksums()
+        replies = await call_servers(others, COMPARE_CHECKSUMS, self._message(own), timeout_s=ASK_S)
+        differing = {names[server_id]: self._compare(own, server_id, reply) for server_id, reply in replies}
         index = None
         if any(differing.values()) and raft.members == members and raft.members_committed:
             # Also count the servers that autopilot has removed, or each stop would make the next one easier.
@@ -157,11 +160,10 @@ class DivergenceMonitor:
         self._report(names, is_outvoted=index is not None)
         return index
 
-    def _compare(self, server_id: str, theirs: Checksums) -> dict[int, int]:
+    def _compare(self, own: Mapping[int, int], server_id: str, theirs: Checksums) -> dict[int, int]:
         """Record whether another server differs from this one. Return its differing checksums of data, by index."""
         if theirs["build"] != self._build:
             return {}
-        own = self._node.store.span_checksums()
         common = {index: checksum for index, checksum in theirs["spans"] if index in own}
         unequal = {index: checksum & DATA_BITS for index, checksum in common.items() if checksum != own[index]}
         differing = {index: checksum for index, checksum in unequal.items() if checksum != own[index] & DATA_BITS}

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from functools import partial
+from itertools import chain, repeat
 from types import SimpleNamespace
 
 import pytest
@@ -111,6 +112,20 @@ async def test_majority_keeps_running_although_every_server_is_outvoted(tmp_path
     histories = ["a" * number + "x" + "a" * (count - number) for number in range(count)]
     runs = [await Servers(tmp_path, histories, seed=seed, removes_stopped=removes_stopped).run() for seed in range(8)]
     assert 0 < max(map(len, runs)) <= count // 2
+
+
+async def test_others_report_a_server_that_diverges_while_its_request_is_under_way(tmp_path):
+    servers = Servers(tmp_path, ["x", "a", "a"])
+    diverging = servers.monitors["0"]
+    store = diverging._node.store
+    checksums = chain([{}], repeat(store.span_checksums()))
+    store.span_checksums = partial(next, checksums)
+    await diverging.run(servers._raft)
+    assert servers.stopped == {"0"}
+
+    conditions.reset()
+    await servers.monitors["1"]._compare_all(servers._raft)
+    assert [each.problem for each in conditions.current()] == ["it differs from the state of 0 (at index 1)"]
 
 
 async def test_client_cannot_report_checksums(tmp_path):
