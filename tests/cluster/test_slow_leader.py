@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from rostra.runtime.observability import conditions
 from rostra.server.leader import slow_disk, slow_leader
 from rostra.server.state.key_value.kv import SetKey
 from rostra.server.wiring.server import Server
+from rostra.wire.errors import Conflict
 from rostra.wire.methods.status import SLOW_LEADER_PART
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -63,8 +65,13 @@ async def test_setting_turns_the_transfer_into_a_report_that_ends_with_the_leade
         name = cluster.followers()[0].settings.node_name
         await cluster.stop(name)
         slow = await cluster.add(name, transfer_slow_leader=False)
-        await eventually(lambda: sum(peer.is_up for peer in (cluster.leader() or slow).node.raft.peers()) == 2)
-        await cluster.call("raft.transfer-leader", {"name": name})
+
+        async def leads() -> bool:
+            with suppress(Conflict):  # until the leader is connected to the restarted server
+                await cluster.call("raft.transfer-leader", {"name": name})
+            return slow.node.is_leader
+
+        await eventually(leads)
         problem = await reported_after_slow_writes(slow, SLOW_LEADER_PART)
         assert "`transfer_slow_leader` is false" in problem
         assert f"server {name}" in problem
