@@ -15,6 +15,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.netns,
     pytest.mark.alone,
+    pytest.mark.timeout(2400),
     pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("nft"), reason="needs root and nftables"),
     pytest.mark.skipif(bool(missing_tools()), reason=missing_tools()),
 ]
