@@ -146,12 +146,13 @@ def _run(config: Config, read: Callable[[Config | None], Config]) -> int:
         return 0
     exit_on_thread_crash()
     tuning.shorten_thread_switch_interval()
+    server_socket = previous.get("server_socket", "")
     if data_dir(config):
-        wait_for_units(config.data_dir, is_server=config.server and not previous.get("server_socket"))
+        server_socket = wait_for_units(config.data_dir, is_server=config.server and not server_socket) or server_socket
     server_process: ServerProcess | None = None
     if config.server or config.dev:
         server_process = ServerProcess(server_settings(config))
-        server_process.begin(previous.get("server_socket", ""))  # it starts while the agent imports its modules
+        server_process.begin(server_socket)  # it starts while the agent imports its modules
     try:
         return event_loop.run(_serve(config, server_process, read, previous.get("tokens")), use_uvloop=True)
     except RostraError as e:

@@ -18,6 +18,11 @@ SCHEDULES: dict[str, list[Event]] = {
     "follower-cut-from-leader": [Event("partial partition", FOLLOWER, for_s=20, seed=1)],
     # 0.5.0: the agent started its own server process, and the server's unit then failed for ever.
     "agent-starts-before-server": [Event("crash of the agent", FOLLOWER), Event("crash of the server", FOLLOWER, 1.5)],
+    # 0.5.0: the same, while a full disk made that unit fail after each start.
+    "agent-starts-on-full-disk": [
+        Event("full disk", "s2", for_s=25),
+        Event("restart of the agent", "s2", 7.4, for_s=3),
+    ],
     # 0.5.0.dev1: one rejected route closed the whole gateway.
     "rejected-route": [Event("rejected entries", "c1", for_s=15, seed=19861)],
     # 0.5.0.dev1: a reload replaced Envoy by one that had rejected its routes.

@@ -63,7 +63,7 @@ class ServerProcess:
 
         If the server process is not a child of the agent, the path may change when that process restarts.
         """
-        return (self.attached and _noted_path(self._settings["data_dir"])) or self._path
+        return (self.attached and last_socket_path(self._settings["data_dir"])) or self._path
 
     def begin(self, attach_to: str = "") -> None:
         """Attach to a running server process, or spawn one.
@@ -168,7 +168,7 @@ class ServerProcess:
 
 def socket_of_running_server(data_dir: str) -> str:
     """Return the socket of a running server process on `data_dir`, or "" if there is none."""
-    path = _noted_path(data_dir)
+    path = last_socket_path(data_dir)
     if not path:
         return ""
     try:
@@ -180,7 +180,7 @@ def socket_of_running_server(data_dir: str) -> str:
         return ""
 
 
-def _noted_path(data_dir: str) -> str:
+def last_socket_path(data_dir: str) -> str:
     """Return the socket path that the last server process on `data_dir` recorded, or ""."""
     if not data_dir:
         return ""
