@@ -20,8 +20,8 @@ SCHEDULES: dict[str, list[Event]] = {
     "agent-starts-before-server": [Event("crash of the agent", FOLLOWER), Event("crash of the server", FOLLOWER, 1.5)],
     # 0.5.0: the same, while a full disk made that unit fail after each start.
     "agent-starts-on-full-disk": [
-        Event("full disk", "s2", for_s=25),
-        Event("restart of the agent", "s2", 7.4, for_s=3),
+        Event("full disk", FOLLOWER, for_s=25),
+        Event("restart of the agent", FOLLOWER, 12, for_s=3),
     ],
     # 0.5.0.dev1: one rejected route closed the whole gateway.
     "rejected-route": [Event("rejected entries", "c1", for_s=15, seed=19861)],
