@@ -126,4 +126,5 @@ class UsageReport:
         else:
             self._repeat_at = now + UNAPPLIED_EVERY_S
             problem = "the servers do not apply `session_failure_timeout` yet"
-            conditions.report(PART, problem, "Upgrade all servers to feature level 10, or finish the migration.")
+            remedy = "Upgrade all servers to feature level 10, remove `max_feature_level`, and finish any migration."
+            conditions.report(PART, problem, remedy)
