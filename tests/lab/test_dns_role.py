@@ -41,8 +41,7 @@ def ansible(lab: hosts.Lab, wheelhouse: Path) -> Iterator[Ansible]:
     installed(lab)
     host = lab.add("s1")
     host.install(*BEFORE, "dns-root-data")  # unbound does not start without the root's key
-    for each in BEFORE:
-        host.said("systemctl", "stop", each)
+    _stop_resolvers(host)
     (lab.directory / "dns.yml").write_text(ROLE)
     about = {
         "ansible_host": host.address,
@@ -69,6 +68,12 @@ def ansible(lab: hosts.Lab, wheelhouse: Path) -> Iterator[Ansible]:
         server.kill()
 
 
+def _stop_resolvers(host: hosts.Host) -> None:
+    """Stop systemd-resolved last, because the others' resolvconf hooks start it."""
+    for resolver in reversed(BEFORE):
+        host.said("systemctl", "stop", resolver)
+
+
 def _play(ansible: Ansible, *words: str) -> int:
     """How much it changed."""
     done = ansible.play(f"{ansible.lab.directory}/dns.yml", *words)
@@ -87,7 +92,7 @@ def test_host_resolves_services_and_keeps_its_resolver_for_other_names(ansible: 
     def files() -> str:
         return host.said("sh", "-c", "find /etc -type f -exec sha256sum {} + | sort -k2")
 
-    host.said("systemctl", "stop", *BEFORE)  # a failed test may have left one on port 53
+    _stop_resolvers(host)  # a failed test may have left one on port 53
     host.said("systemctl", "start", resolver)
     host.said(
         "sh", "-ec", f"{BEFORE[resolver]}; rm -f /etc/resolv.conf; echo nameserver $nameserver > /etc/resolv.conf"
@@ -110,7 +115,7 @@ def test_host_resolves_services_and_keeps_its_resolver_for_other_names(ansible: 
 
 def test_the_agent_itself_can_be_the_resolver_on_port_53_without_being_root(ansible: Ansible) -> None:
     host = ansible.lab.hosts["s1"]
-    host.said("systemctl", "stop", *BEFORE)
+    _stop_resolvers(host)
     done = ansible.play("site", "-e", json.dumps({"rostra_config": {"ports": {"dns": 53}, "recursors": [FORMER]}}))
     assert done.returncode == 0, done.stdout + done.stderr
     host.said(
