@@ -36,7 +36,7 @@ groups:
         annotations:
           summary: "Server {{ $labels.server }} is unreachable or lagging"
           description: "The leader, {{ $labels.node }}, cannot reach it, or its Raft log is more than 3 s or MaxTrailingLogs entries behind."
-          action: "`rostra operator autopilot state` gives the reason. On {{ $labels.server }}, check `systemctl status rostra-server`, the disk, and the leader's port 8300."
+          action: "`rostra operator autopilot state` gives the reason. Check that host's `systemctl status rostra-server` and disk, and the leader's port 8300."
 
       - alert: RostraElections
         expr: sum by (dc) (increase(consul_raft_state_candidate[15m])) > 3
