@@ -30,6 +30,8 @@ OF_CLIENTS = {
     "invalid": f"echo nonsense > /etc/rostra.d/invalid.hcl; {RESTART}",
 }
 OF_SERVERS = {"s-frozen": "systemctl kill -s STOP rostra-server", "s-cut-off": "ip link set eth0 down"}
+#: This host's agent goes to another server, so its holders keep their locks.
+UNAFFECTED = "s-frozen"
 
 
 @pytest.fixture(scope="module")
@@ -70,9 +72,14 @@ def test_lock_has_one_running_holder(lab: Lab, layer: Path, servers: list[str], 
     for name, fault in faults.items():
         lab.hosts[name].said("sh", "-c", fault)
         began[name] = time.time()
-    eventually("all locks have moved", lambda: all(len(ran(rival, key)) > 5 for key in holders), 90, every_s=1)
+    kept = {key: host for key, (host, _) in holders.items() if host.name == UNAFFECTED}
+    lost = {key: host for key, (host, _) in holders.items() if key not in kept}
+    eventually("the lost locks have moved", lambda: all(len(ran(rival, key)) > 5 for key in lost), 90, every_s=1)
+    moved_at = time.time()
+    eventually("the other holders run", lambda: all(ran(host, key)[-1] > moved_at for key, host in kept.items()), 10)
+    assert [key for key in kept if ran(rival, key)] == []
     overlaps = []
-    for key, (host, _) in holders.items():
+    for key, host in lost.items():
         stopped_s = ran(host, key)[-1] - began[host.name]
         started_s = ran(rival, key)[0] - began[host.name]
         print(f"{key}: stopped after {stopped_s:.1f} s; the next holder started after {started_s:.1f} s")
