@@ -173,6 +173,8 @@ async def test_removal_terminates_the_other_side(tmp_path: Path, fast: None, is_
     async with Sites(tmp_path, TWO) as sites:
         await sites.link("dc1", "dc2")
         if is_connected:
+            # A connection that is closed during a new link's first requests can be reset before the notice is read.
+            await beats_pass(only(sites, "dc1"), "dc2", 3)
             sites.block("dc1", "dc2")  # so only the open connection can tell it
         else:
             sites.cut("dc1", "dc2")
