@@ -144,9 +144,12 @@ def fetch(
 
 
 def _run(request: Coroutine[object, object, Fetched]) -> Fetched:
+    """Run a request. The errors that `fetch` translates lose their tracebacks."""
+    import aiohttp
+
     try:
         return event_loop.run(request)
-    except Exception as error:
+    except (OSError, ValueError, TypeError, aiohttp.ClientError, aiohttp.http.HttpProcessingError) as error:
         cause: BaseException | None = error
         while cause is not None:  # the cycle between an error and its task would keep a whole event loop in memory
             cause = cause.with_traceback(None).__context__

@@ -143,3 +143,15 @@ def test_failed_request_leaves_no_traceback_in_a_reference_cycle(is_listening):
             assert count_tracebacks() == before
         finally:
             gc.enable()
+
+
+def test_unexpected_error_keeps_its_origin(monkeypatch):
+    def defective_connector(**_):
+        raise KeyError
+
+    monkeypatch.setattr("aiohttp.TCPConnector", defective_connector)
+
+    with pytest.raises(KeyError) as raised:
+        fetch("http://127.0.0.1:1", "", {}, timeout_s=60)
+
+    assert raised.traceback[-1].name == "defective_connector"
