@@ -6,6 +6,9 @@ caller. So the sidecar probes before it responds, and the application must not n
 A TCP probe withholds the last ACK of the TCP handshake and sends a reset instead, so `accept` never returns it. A Unix
 socket is probed with the wrong socket type. The kernel refuses either within the `connect` call if the application is
 on this host, also in a container. `agent/xds/filters/application_probe.lua` does the same in Envoy.
+
+The probe binds its socket before it connects. A stopped application leaves connections in TIME_WAIT, and the kernel
+does not refuse a SYN from the source port of one. Linux gives even ports to `connect` and odd ones to `bind`.
 """
 
 from __future__ import annotations
@@ -41,6 +44,9 @@ def is_refused(target: Dial) -> bool:
         with socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
             probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)  # on a client, this delays the ACK
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            probe.bind(("", 0))
+            if probe.getsockname()[1] == target.port:  # it could connect to itself; a second probe gets another port
+                return is_refused(target)
             probe.connect_ex((target.host, target.port))
             return probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED
     return False

@@ -1,4 +1,4 @@
-"""Ports of 127.0.0.1 that stay ours while nothing listens there."""
+"""Local ports on which nothing listens: kept for a test, or left behind by a busy server."""
 
 from __future__ import annotations
 
@@ -23,3 +23,11 @@ def kept_port() -> int:
     keeper.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     _kept.append(keeper)
     return int(keeper.getsockname()[1])
+
+
+def leave_in_time_wait(listener: socket.socket) -> None:
+    """Close connections at the listener's end first, as an HTTP/1.0 server does, until source ports are reused."""
+    for _ in range(5000):
+        with socket.create_connection(listener.getsockname()[:2], 60) as client:
+            listener.accept()[0].close()
+            client.recv(1)

@@ -34,8 +34,9 @@ _POOLED_AT_FIRST_S = 1
 CHOICES = 10
 #: A TCP proxy's retry cannot exclude an instance, and a dead one has the fewest connections. With two choices, an
 #: attempt finds the other of two instances at least once in four times, even if ejection does not tell them apart.
+#: So all attempts fail for one connection in 100 million. Half as many would lose one in 10,000.
 CONNECT_ATTEMPTS: Json = {
-    "max_connect_attempts": 32,
+    "max_connect_attempts": 64,
     "backoff_options": {"base_interval": "0.002s", "max_interval": "0.020s"},
 }
 #: Makes Envoy use the next priority or target only when the current one has no healthy endpoint.

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support.mesh_entries import entry
+from tests.support.ports import leave_in_time_wait
 from tests.support.processes import ProcessCluster, eventually, free_port
 from tests.support.traffic import ONE_THREAD, App, ask, caller, mesh_client, needs_envoy, serve, who, write
 
@@ -125,17 +126,29 @@ def test_mesh_check_fails_while_envoy_is_still_trying_to_connect(agent):
         eventually("it passes", lambda: "past all connect" in agent.rostra("mesh", "check", "checked").out, 6)
 
 
+def shakes_hands(context, sidecar):
+    with suppress(OSError), context.wrap_socket(socket.create_connection(sidecar, 60)):
+        return True
+    return False
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_every_handshake_is_refused_once_a_busy_application_stops(agent, engine):
+    context = mesh_client(agent, "web")
+    with socket.create_server((agent.host, 0)) as listener:
+        leave_in_time_wait(listener)
+        app = SimpleNamespace(name=f"busy-{engine}", host=agent.host, port=listener.getsockname()[1])
+        sidecar = serve(agent, app.name, app, Config={"engine": engine})
+        eventually("the sidecar responds", lambda: shakes_hands(context, sidecar), 12)
+
+    assert sum(shakes_hands(context, sidecar) for _ in range(300)) == 0
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("family", [socket.AF_INET6, socket.AF_UNIX])
 def test_handshake_is_refused_once_an_ipv6_or_unix_application_stops(agent, socket_directory, engine, family):
     context = mesh_client(agent, "web")
-
-    def shakes_hands():
-        with suppress(OSError), context.wrap_socket(socket.create_connection(sidecar, 60)):
-            return True
-        return False
-
     path = socket_directory / engine
     with socket.create_server(str(path) if family == socket.AF_UNIX else ("::1", 0), family=family) as listener:
         if family == socket.AF_UNIX:
@@ -145,6 +158,6 @@ def test_handshake_is_refused_once_an_ipv6_or_unix_application_stops(agent, sock
         else:
             app = SimpleNamespace(name=f"ipv6-{engine}", host="::1", port=listener.getsockname()[1])
             sidecar = serve(agent, app.name, app, Config={"engine": engine})
-        eventually("the sidecar responds", shakes_hands, 12)
+        eventually("the sidecar responds", lambda: shakes_hands(context, sidecar), 12)
 
-    assert not shakes_hands()
+    assert not shakes_hands(context, sidecar)
