@@ -183,11 +183,11 @@ def test_cancelled_call_is_no_failure_but_a_missed_deadline_is(site, connect):
     assert client.call(FAIL) == "UNKNOWN"
     assert client.call(SILENT, timeout_s=5) == "DEADLINE_EXCEEDED"
     assert site.server.held.acquire(timeout=TIMEOUT_S)
-    for by in ("class", "class,decision"):  # as the source and as the destination count
+    for by in ("destination", "decision"):  # as the source and as the destination count
         query = f"destination=counted&by={by}"
-        flow(site.agent, query, Class="cancelled", Requests=5, Failed=0, Success=1)
-        flow(site.agent, query, Class="5xx", Success=0)
-        flow(site.agent, query, Class="failed", Success=0)
+        # The missed deadline has the class `failed` or `5xx`, depending on whose timer expires first.
+        flow(site.agent, query, Failed=2)
+        flow(site.agent, f"{query},class", Class="cancelled", Requests=5, Failed=0, Success=1)
     spans = site.collector.spans
     eventually("the missed deadline has a span", lambda: any(span.duration_us > 4e6 for span in spans), 20)
     assert [span.is_error for span in spans] == [True, True]
