@@ -58,7 +58,8 @@ def form_cluster(processes, server_config=""):
 
 
 def link_sites(processes, *flags):
-    first = processes.agent("s1", "-dev", "-datacenter=dc1", *flags, ports=PORTS)
+    # A refused connection would be tried again from the routed address, so the first site must listen already.
+    first = processes.dev("s1", "-datacenter=dc1", *flags, ports=PORTS)
     second = processes.agent("s2", "-dev", "-datacenter=dc2", *flags, f"-retry-join-wan={first.host}", ports=PORTS)
     for agent, other in ((first, "dc2"), (second, "dc1")):
         path = f"/v1/catalog/nodes?dc={other}"
