@@ -46,6 +46,7 @@ _OF_TCP = 1
 _TCP_STATE = 1
 _TCP_FLAGS_KEYS = (4, 5)
 _TRACKED_ESTABLISHED = bytes([3])
+_TRACKED_ENDED = (bytes([7]), bytes([8]))  # TIME_WAIT and CLOSE
 _BE_LIBERAL = 8
 _CONFIRMED_WITH_REPLY = 8 | 2
 #: Each is a request (1). Changes are acknowledged (4), and a new entry must not exist yet (0x600).
@@ -119,10 +120,18 @@ def far_side(local: End, remote: End) -> tuple[End, ...]:
     """Return the ends of the peer's socket. Without NAT on this host, they are `(remote, local)`. Raises OSError."""
     keys = _ADDRESS_KEYS[local.address.version]
     entry = _conntrack(_CONNTRACK_GET, local, _direction(_ORIGINAL, local, remote))
-    if not entry:
+    if not entry or _has_ended(entry):
         return remote, local
     original = _ends_in(_attribute(entry, _ORIGINAL), keys)
     return _ends_in(_attribute(entry, _REPLY), keys) if original == (local, remote) else original
+
+
+def _has_ended(entry: bytes) -> bool:
+    """Return whether the connection tracker's entry is of an earlier connection with the same ends.
+
+    While no rule needs the tracker, a new connection does not replace such an entry.
+    """
+    return _attribute(_attribute(_attribute(entry, _PROTOCOL_INFO), _OF_TCP), _TCP_STATE) in _TRACKED_ENDED
 
 
 def track(local: End, remote: End) -> None:

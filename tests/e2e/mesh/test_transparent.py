@@ -207,14 +207,27 @@ def test_permissive_mode_admits_and_reports_outsiders_and_undo_cleans_up(pair: P
     assert list(pair.units.rglob("rostra*")) == []
 
 
+#: Prints the source port of a connection, after the other end has closed it.
+_ENDED_CONNECTION = """
+import encodings.idna, os, socket, sys
+os.setuid(int(sys.argv[1]))
+with socket.create_connection((sys.argv[2], 80), source_address=("", 0)) as client:  # shared with no other socket
+    client.sendall(b"GET /name HTTP/1.0\\r\\n\\r\\n")
+    while client.recv(4096):
+        continue
+    print(client.getsockname()[1])
+"""
+
+
 def test_keeper_restores_flushed_rules_and_closes_only_the_connections_that_bypassed_them(
     pair: Pair, module_processes: Processes
 ) -> None:
-    def connect(source: str, address: str, port: int, user: int = int(WEB_USER)) -> socket.socket:
+    def connect(source: str, address: str, port: int, user: int = int(WEB_USER), own_port: int = 0) -> socket.socket:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         client = stack.enter_context(in_namespace(pair.names[source], lambda: socket.socket(family)))
         os.fchown(client.fileno(), user, -1)
         client.settimeout(120)
+        client.bind(("", own_port))
         client.connect((address, port))
         return client
 
@@ -222,10 +235,13 @@ def test_keeper_restores_flushed_rules_and_closes_only_the_connections_that_bypa
         pair.redirect("-undo")
         kept = [connect(OUTSIDER, HOST, 80), connect(HOST, OUTSIDER, 80)]
         pair.redirect("-confirm", f"-exclude-outbound-cidr={SECOND}")
+        redirected = sys.executable, "-c", _ENDED_CONNECTION, WEB_USER, OUTSIDER
+        tracked_port = eventually("a connection has been redirected", lambda: pair.on(HOST, *redirected).out, 20)
         pair.on(HOST, "nft", "flush", "ruleset")
+        bypassing = [connect(HOST, OUTSIDER, 80, own_port=int(tracked_port))]  # its predecessor is still tracked
         kept += [connect(OUTSIDER, HOST, 81), connect(HOST, HOST, 80), connect(HOST, OUTSIDER, 80, user=4243)]
         kept += [connect(HOST, OUTSIDER, 22), connect(HOST, SECOND, 80)]
-        bypassing = [connect(OUTSIDER, HOST, 80), connect(HOST, OUTSIDER, 80)]
+        bypassing += [connect(OUTSIDER, HOST, 80), connect(HOST, OUTSIDER, 80)]
         if pair.get("[fd77::2]") == "out":
             bypassing += [connect(OUTSIDER, "fd77::1", 80), connect(HOST, "fd77::2", 80)]
 
