@@ -34,6 +34,7 @@ LEVELS = {
     "0.5.0.dev0": 7,
     "0.5.0.dev1": 8,
     "0.5.0": 9,
+    "0.6.0": 10,
 }
 #: The commits of the releases that have no wheel here. Tests that run one skip if the checkout lacks its commit.
 COMMITS = {
@@ -42,6 +43,7 @@ COMMITS = {
     "0.5.0.dev0": "783695638ee59419901827ef1813af5094233a50",
     "0.5.0.dev1": "de6a38f2b89733be05858cdc3049be01c85b8a8c",
     "0.5.0": "32d9e892195e84f485c5862daf00e2406f35407b",
+    "0.6.0": "8188ffbb56ff8a92d80f184712f77f44fe0ae21d",
 }
 VERSIONS = list(LEVELS)
 #: The first release of the feature level before this version's. `VERSIONS[-1]` may have this version's level.
