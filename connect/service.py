@@ -28,7 +28,6 @@ from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
 from rostra.acl.intention import qualified
 from rostra.connect.callers import Callers
 from rostra.connect_proxy.mesh_tls import tls_problems, tls_settings
-from rostra.connect_proxy.outbound import ATTEMPTS_MAX
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.connect_proxy.source import AgentClient, AgentError
 from rostra.connect_proxy.tls import TlsError, parse_certificate, restrict, tls_context, trust_also
@@ -40,6 +39,7 @@ from rostra.wire.conventions.serving import PREFERRED, USABLE
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter, str], Awaitable[None]]
 
 REFRESH_S = 2.0
+INSTANCES_TRIED_MAX = 4
 HANDSHAKE_S = 10.0
 _AUTHORIZE = "/v1/agent/connect/authorize"
 
@@ -199,7 +199,7 @@ class Service:
     def _instances(self, upstream: str) -> list[tuple[str, int]]:
         where = f"/v1/health/connect/{quote(upstream, safe='')}?passing&cached&mesh="  # older agents apply `passing`
         rows = self._ask(where + PREFERRED) or self._ask(where + USABLE)
-        drawn = random.sample(rows, min(len(rows), ATTEMPTS_MAX))
+        drawn = random.sample(rows, min(len(rows), INSTANCES_TRIED_MAX))
         return [(row["Service"]["Address"] or row["Node"]["Address"], row["Service"]["Port"]) for row in drawn]
 
     def _server_name(self, upstream: str) -> str:

@@ -8,8 +8,10 @@
     inbound        authorizes callers
     application_probe  finds out whether the application listens
     outbound       chooses and verifies an upstream's endpoints
+    attempts       the limits on attempts and time for one outbound connection
     balance        load balancing
     relay          copies bytes between two sockets
+    last_bytes     delivers what a failed socket has received
     tls            TLS without I/O
     loop           a single-threaded epoll event loop
     admin, log     the /stats endpoint, and the process log

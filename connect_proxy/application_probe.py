@@ -22,6 +22,7 @@ from typing import Final
 from rostra.connect_proxy import unix
 from rostra.connect_proxy.session import Dial
 from rostra.runtime.network import names
+from rostra.wire.values.address import is_address
 
 _RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER: close() sends RST
 
@@ -30,23 +31,30 @@ def listening_address(host: str, port: int) -> str:
     """Return the loopback address that a proxy would reach as `localhost`. Return any other `host` unchanged."""
     if host != names.LOCALHOST:
         return host
-    return min(names.loopbacks(), key=lambda one: is_refused(Dial(one, port, 0.0)))
+    for address in names.loopbacks():
+        with suppress(OSError):
+            if is_refused(Dial(address, port, 0.0)):
+                continue
+        return address
+    return names.loopbacks()[0]
 
 
 def is_refused(target: Dial) -> bool:
-    """Return whether a connection to `target` would be refused. This never waits, and returns False in doubt."""
-    with suppress(OSError, ValueError, OverflowError):
-        if target.path:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
-                return unix.connect(probe, target.path) == errno.ECONNREFUSED
-        family = socket.AF_INET6 if ":" in target.host else socket.AF_INET
-        socket.inet_pton(family, target.host)  # `connect` would look up a host name
-        with socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
-            probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)  # on a client, this delays the ACK
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
-            probe.bind(("", 0))
-            if probe.getsockname()[1] == target.port:  # it could connect to itself; a second probe gets another port
-                return is_refused(target)
-            probe.connect_ex((target.host, target.port))
-            return probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED
-    return False
+    """Return whether a connection to `target` would be refused. This never waits, and returns False in doubt.
+
+    Raises OSError if the probe cannot be made.
+    """
+    if target.path:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+            return unix.connect(probe, target.path) == errno.ECONNREFUSED
+    if not is_address(target.host):  # `connect` would look up a host name
+        return False
+    family = socket.AF_INET6 if ":" in target.host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)  # on a client, this delays the ACK
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+        probe.bind(("", 0))
+        if probe.getsockname()[1] == target.port:  # it could connect to itself; a second probe gets another port
+            return is_refused(target)
+        probe.connect_ex((target.host, target.port))
+        return probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED

@@ -1,7 +1,7 @@
 """Route outbound connections from an upstream's listener to the upstream's endpoints. This module does no I/O.
 
 The balancer picks an endpoint for each connection. If the endpoint is unreachable, fails its handshake or has the wrong
-identity, it goes into backoff and the next endpoint is tried, up to ATTEMPTS_MAX attempts. The peer's verified
+identity, it goes into backoff and the next endpoint is tried, within the limits of `attempts.py`. The peer's verified
 certificate must have the identity that the proxy's configuration gives for this upstream, compared case-insensitively.
 
 An upstream that can lead to other sites has several routes, in order of priority, each with its own identity and
@@ -18,19 +18,23 @@ from typing import Final
 from urllib.parse import unquote
 
 from rostra.acl.intention import qualified
+from rostra.connect_proxy.attempts import ATTEMPTS_EACH_MAX, ATTEMPTS_MAX, deadline_s
 from rostra.connect_proxy.balance import Balancer, Target
 from rostra.connect_proxy.session import ConnectionStats, Dial, Edge, Refusal
 from rostra.connect_proxy.snapshot import PORT_SUFFIX, Address, Endpoint, Priority, Upstream, can_be_server_name
 from rostra.connect_proxy.tls import PeerCertificate
 
-#: Per connection: at one route, and at all routes together.
-ATTEMPTS_MAX: Final = 4
-ALL_ATTEMPTS_MAX: Final = 16
-#: Further attempts at another site after a closed handshake. Envoy as a mesh gateway passes on one instance's refusal.
-REPEATS_MAX: Final = 3
-#: Concurrent handshakes of one upstream. Further connections wait in the listener's queue, where no timeout runs: in a
-#: burst, thousands of handshakes would share the CPU until all of them time out.
+#: While another route is left: the attempts at the route that is tried first, and at each later one.
+FIRST_ROUTE_ATTEMPTS: Final = 4
+LATER_ROUTE_ATTEMPTS: Final = 2
+#: Concurrent handshakes of one upstream. Further connections wait for their turn: in a burst, thousands of handshakes
+#: would share the CPU until all of them time out.
 CONNECTING_MAX: Final = 256
+#: The part of its deadline that a connection may wait for its turn. The rest is enough for an attempt.
+WAITING_SHARE: Final = 0.7
+#: How a mesh gateway's refusal of a handshake can end it.
+_CLOSED: Final = ("hung_up", "reset")
+_ALERT: Final = "refused_by_peer"
 #: The SNI for a service whose name is not a valid one, because a peer with `require_sni` needs some name.
 _UNNAMED: Final = "unnamed.consul"
 #: The underscore is not valid in a host name, but service names have it, and gateways route by them.
@@ -54,9 +58,6 @@ class Route:
         self.edge = Edge(qualified(priority.site, self.service or upstream.name), subset=subset if found else "")
         balancer.update(priority.endpoints, upstream.balancing, upstream.ejection)
 
-    def has_attempts_after(self, tried: list[Target]) -> bool:
-        return sum(target in self.balancer.targets for target in tried) < ATTEMPTS_MAX
-
 
 class Outbound:
     """The runtime state of one upstream, including its load balancers.
@@ -65,7 +66,18 @@ class Outbound:
     same.
     """
 
-    __slots__ = ("_balancers", "_random", "connecting", "connections", "routes", "stale", "stats", "upstream")
+    __slots__ = (
+        "_balancers",
+        "_random",
+        "connecting",
+        "connections",
+        "deadline_s",
+        "routes",
+        "stale",
+        "stats",
+        "upstream",
+        "waiting",
+    )
 
     def __init__(self, upstream: Upstream, trust_domain: str, random: Callable[[], float]) -> None:
         self._random = random
@@ -73,6 +85,7 @@ class Outbound:
         self.stats = ConnectionStats()
         self.connections = 0  # that are open or being made
         self.connecting: set[OutboundPolicy] = set()
+        self.waiting: dict[OutboundPolicy, None] = {}  # for their turn to connect, oldest first
         self.update(upstream, trust_domain)
 
     def update(self, upstream: Upstream, trust_domain: str) -> None:
@@ -90,6 +103,7 @@ class Outbound:
             key = priority.site, sum(one.priority.site == priority.site for one in self.routes)
             balancer = self._balancers[key] = before.get(key) or Balancer((), self._random)
             self.routes.append(Route(priority, upstream, trust_domain, balancer))
+        self.deadline_s = deadline_s(max(one.priority.connect_timeout_ms for one in self.routes) / 1000)
 
     @property
     def edge(self) -> Edge:
@@ -100,7 +114,7 @@ class Outbound:
 
     @property
     def is_full(self) -> bool:
-        return 0 < self.upstream.connections_max <= self.connections
+        return 0 < self.upstream.connections_max <= self.connections + len(self.waiting)
 
 
 @dataclass(slots=True, eq=False)
@@ -118,7 +132,11 @@ class OutboundPolicy:
     _source: str = ""
     _tried: list[Target] = field(default_factory=list)
     _in_use: Target | None = None
-    _repeated: tuple[Route, ...] = ()
+    #: By attempt: the balancer of its route, which stays the same when the upstream is updated.
+    _attempts: list[Balancer] = field(default_factory=list)
+    #: By route: the mesh gateways that have passed on a refusal, once for each refusal.
+    _refusals: dict[Balancer, list[Target]] = field(default_factory=dict)
+    _exhausted: tuple[Balancer, ...] = ()
     _route: Route = field(init=False)
     peer_service: str = ""
     edge: Edge = field(init=False)
@@ -127,6 +145,10 @@ class OutboundPolicy:
     def __post_init__(self) -> None:
         self._route = self._outbound.routes[0]
         self.edge = self._route.edge
+
+    @property
+    def outbound(self) -> Outbound:
+        return self._outbound
 
     @property
     def bind(self) -> Address:
@@ -155,12 +177,13 @@ class OutboundPolicy:
         route = self._next_route(now_s)
         target = route.balancer.pick(now_s, self._tried, self._source) if route is not None else None
         if route is None or target is None:
-            if not self._tried:
+            if not self._attempts:
                 self._failed_at(self._outbound, None, "no_endpoint")
             return None
         self._tried.append(target)
         self._in_use = target
-        self.tries = len(self._tried) + len(self._repeated)
+        self._attempts.append(route.balancer)
+        self.tries = len(self._attempts)
         self._outbound.connections += 1
         self._outbound.connecting.add(self)
         self._route = route
@@ -175,30 +198,51 @@ class OutboundPolicy:
         one. Return None if no attempt is left.
         """
         routes = self._outbound.routes
-        tried = self._tried
-        if len(routes) == 1:
-            return routes[0] if len(tried) < ATTEMPTS_MAX else None
-        if len(tried) >= ALL_ATTEMPTS_MAX:
+        if len(self._attempts) >= ATTEMPTS_MAX:
             return None
-        usable = [one for one in routes if not tried or one.has_attempts_after(tried)]
-        for at_s in (now_s, math.inf):
+        if self._exhausted:
+            routes = [one for one in routes if one.balancer not in self._exhausted]
+        if len(routes) == 1:
+            return routes[0]
+        within_share = [one for one in routes if self._is_within_share(one.balancer)]
+        for usable, at_s in ((within_share, now_s), (within_share, math.inf), (routes, math.inf)):
             for route in usable:
-                if route.balancer.has_available(at_s, tried):
+                if route.balancer.has_available(at_s, self._tried):
                     return route
         return None
+
+    def _is_within_share(self, balancer: Balancer) -> bool:
+        is_first = balancer in self._attempts[:1]
+        return self._attempts.count(balancer) < (FIRST_ROUTE_ATTEMPTS if is_first else LATER_ROUTE_ATTEMPTS)
 
     def failed(self, reason: str) -> None:
         target = self._in_use
         if target is None:
             return
         self.closed()
-        may_repeat = self._route.priority.site and self._repeated.count(self._route) < REPEATS_MAX
-        if may_repeat and reason in ("hung_up", "reset"):
-            self._repeated += (self._route,)
-            self._tried.remove(target)
+        if self._route.priority.gateway_attempts and reason in (*_CLOSED, _ALERT):
+            self._gateway_refused(target, has_tried_others=reason == _ALERT)
         else:
             self._route.balancer.failed(target, self._now())
         self._failed_at(self._outbound, target.endpoint, reason)
+
+    def _gateway_refused(self, gateway: Target, *, has_tried_others: bool) -> None:
+        """Count an attempt that may have reached the instances behind a mesh gateway.
+
+        Envoy passes on the refusal of one instance, so it is worth another attempt once the other gateways were tried.
+        The built-in gateway sends an alert, after it has tried other instances itself.
+        """
+        balancer = self._route.balancer
+        refusals = self._refusals.setdefault(balancer, [])
+        refusals.append(gateway)
+        has_untried = balancer.has_available(math.inf, self._tried)
+        attempts_max = ATTEMPTS_EACH_MAX if has_tried_others else self._route.priority.gateway_attempts
+        if len(refusals) >= attempts_max or (has_tried_others and not has_untried):
+            self._exhausted += (balancer,)
+            for one in set(refusals):
+                balancer.failed(one, self._now())
+        elif not balancer.has_available(self._now(), self._tried):
+            self._tried.remove(gateway)
 
     def succeeded(self) -> None:
         self._outbound.connecting.discard(self)
@@ -206,7 +250,8 @@ class OutboundPolicy:
             self._route.balancer.succeeded(self._in_use)
 
     def closed(self) -> None:
-        """Release the connection's endpoint, if it has one."""
+        """Release the connection's endpoint, or its place in the queue."""
+        self._outbound.waiting.pop(self, None)
         if self._in_use is not None:
             self._route.balancer.released(self._in_use)
             self._outbound.connections -= 1

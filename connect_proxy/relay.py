@@ -3,7 +3,8 @@
 A `Link` performs the actions that the connection's state machine (`session.py`) returns, and copies bytes between the
 connection's two sockets. `up` is the direction from the application into the mesh (encrypted), and `down` is the
 reverse. A chunk is read only after the previous chunk was sent. A slow receiver therefore makes the proxy buffer at
-most one chunk per direction, and TCP flow control then slows the sender.
+most one chunk per direction, and TCP flow control then slows the sender. If one socket fails, `last_bytes.py` delivers
+what it has received before the other is reset.
 
 All links share the proxy's scratch buffers, because the event loop has one thread. Decrypted data is sent on or
 buffered in the link, and never left inside the `TlsChannel`, because `TlsChannel.finish` requires that.
@@ -15,12 +16,16 @@ import errno
 import os
 import select
 import socket
+import ssl
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
 from typing import Final, Protocol
 
-from rostra.connect_proxy import unix
+from rostra.connect_proxy import last_bytes, unix
 from rostra.connect_proxy.gateway import liveness
 from rostra.connect_proxy.host_names import HostNames
 from rostra.connect_proxy.loop import Loop
@@ -41,6 +46,8 @@ from rostra.wire.values.address import host_port
 
 CHUNK_FIRST_BYTES: Final = 16 << 10
 CHUNK_BYTES_MAX: Final = 256 << 10
+#: The pause before dialing a Unix socket again whose accept queue is full.
+_BUSY_PAUSE_S: Final = 0.02
 _IN: Final = select.EPOLLIN
 _OUT: Final = select.EPOLLOUT
 _ERROR: Final = select.EPOLLERR
@@ -115,6 +122,8 @@ class Link:
     _dialled: Side | None = None  # the side whose connect() is in progress
     _dialled_at: Dial | None = None
     _untried: tuple[str, ...] = ()  # further addresses of the dialed host name
+    _busy_until: float = 0.0  # when to give up on a Unix socket whose accept queue is full
+    _last_bytes: last_bytes.LastBytes | None = None
     _host: str = ""
     has_spoken: bool = False  # the other end sent at least one byte
     _is_handshaking: bool = False
@@ -159,9 +168,12 @@ class Link:
         self._perform(self.session.accepted())
 
     def accept_plain(self, sock: socket.socket) -> None:
-        """Start an outbound connection, which the application has made to an upstream's listener."""
+        """Take an outbound connection, which the application has made to an upstream's listener. Then call `dial`."""
         self._plain = sock
         self._proxy.loop.add(sock.fileno(), self._on_plain)
+
+    def dial(self) -> None:
+        """Start connecting an outbound connection to its upstream."""
         self._perform(self.session.accepted())
 
     @property
@@ -205,6 +217,10 @@ class Link:
         """Handle a handshake or connect timeout. The loop calls this."""
         if self._is_handshaking:
             self._handshake_failed(TlsError("timeout", "the handshake took too long"))
+        elif self._dialled_at is None:  # it has waited for its turn to dial
+            self.close("timeout")
+        elif self._proxy.loop.now < self._busy_until:
+            self._connect(self._dialled_at, (self._dialled_at.host,))
         else:
             self._connect_failed("timeout")
 
@@ -215,16 +231,16 @@ class Link:
             self._plain_in = True
             if mask & _ENDS:
                 self._plain_at_end = True
-                if mask & _ERROR and self._plain_ended and not self._finishing_plain:
-                    self._perform(self.session.broken("application_reset"))
+                if mask & _ERROR and self.is_relaying and not (self._plain_ended and self._finishing_plain):
+                    self._plain_failed()
             if self.is_relaying and self._to_secure is None and not self._up_queued:
                 self._pump_up()
         if mask & _OUT and self._to_plain is not None:
             self._flush_plain()
-        if not self.is_relaying:
+        if not self.has_relayed:
             if self._dialled is Side.PLAIN:
-                self._dial_answered(self._plain)
-            elif mask & _GONE and self._plain is not None:
+                self._dial_answered(self._plain, mask)
+            elif mask & _GONE and self._plain is not None and not last_bytes.has_input(self._plain):
                 self._perform(self.session.broken("application_reset"))
 
     def _on_secure(self, mask: int) -> None:
@@ -232,19 +248,19 @@ class Link:
             self._secure_in = True
             if mask & _ENDS:
                 self._secure_at_end = True
-                if mask & _ERROR and self._secure_ended:
-                    self._perform(self.session.broken("peer_reset"))
+                if mask & _ERROR and self.is_relaying:
+                    self._secure_failed()
             if self.is_relaying and self._to_plain is None and not self._down_queued:
                 self._pump_down()
         if mask & _OUT and self._to_secure is not None:
             self._flush_secure()
-        if not self.is_relaying:
+        if not self.has_relayed:
             if self._dialled is Side.SECURE:
-                self._dial_answered(self._secure)
+                self._dial_answered(self._secure, mask)
             elif self._is_handshaking:
                 self._step_soon()
             elif mask & _GONE and self._secure is not None:
-                self._perform(self.session.broken("peer_reset"))
+                self._secure_failed()
 
     # -- the bytes ----------------------------------------------------------------------------------------------------
 
@@ -260,8 +276,8 @@ class Link:
         except BlockingIOError:
             self._plain_in = self._plain_at_end = False
             return
-        except OSError:
-            self._perform(self.session.broken("application_reset"))
+        except OSError as error:
+            self._plain_failed(error.errno)
             return
         if not count:
             self._plain_in = False
@@ -275,7 +291,7 @@ class Link:
         except BlockingIOError:
             sent = 0
         except (OSError, TlsError):
-            self._perform(self.session.broken("peer_reset"))
+            self._secure_failed()
             return
         if sent < len(data):
             self._to_secure = memoryview(data)[sent:]
@@ -300,10 +316,10 @@ class Link:
             self._secure_in = self._secure_at_end = False
             return
         except OSError:
-            self._perform(self.session.broken("peer_reset"))
+            self._secure_failed()
             return
         if not count:
-            self._perform(self.session.broken("truncated"))
+            self._secure_failed("truncated")
             return
         self._tls.feed(proxy.scratch[:count])  # type: ignore[union-attr]
         if not self._pass_down() or self._to_plain is not None:
@@ -336,8 +352,8 @@ class Link:
                 sent = self._plain.send(plaintext[:count])  # type: ignore[union-attr]
             except BlockingIOError:
                 sent = 0
-            except OSError:
-                self._perform(self.session.broken("application_reset"))
+            except OSError as error:
+                self._plain_failed(error.errno)
                 return False
             if sent < count:
                 self._to_plain = memoryview(bytes(plaintext[sent:count]))
@@ -365,8 +381,8 @@ class Link:
             sent = self._plain.send(pending)
         except BlockingIOError:
             return
-        except OSError:
-            self._perform(self.session.broken("application_reset"))
+        except OSError as error:
+            self._plain_failed(error.errno)
             return
         if sent < len(pending):
             self._to_plain = pending[sent:]
@@ -386,7 +402,7 @@ class Link:
         except BlockingIOError:
             return
         except OSError:
-            self._secure_lost()
+            self._secure_failed()
             return
         if sent < len(pending):
             self._to_secure = pending[sent:]
@@ -412,6 +428,64 @@ class Link:
                 self._secure.send(data)
             except OSError:
                 pass
+
+    # -- a failed socket ----------------------------------------------------------------------------------------------
+
+    def _plain_failed(self, code: int | None = None) -> None:
+        """Deliver the application's last bytes, and abort. `code` is the errno of a failed call, if there was one."""
+        if self._plain is None or self._secure is None or self._tls is None:
+            return
+        pending = bytes(self._to_secure or b"") + self._tls.output()
+        has_finished = last_bytes.had_finished(self._plain, code)
+        chunks = self._rest_of_plain(self._plain, self._tls, pending, has_finished)
+        self._deliver(self._plain, self._secure, chunks, "application_reset")
+
+    def _rest_of_plain(self, sock: socket.socket, tls: TlsChannel, pending: bytes, has_ended: bool) -> Iterator[bytes]:
+        if pending:
+            yield pending
+        if self._plain_ended:
+            return
+        with suppress(ssl.SSLError):
+            for data in last_bytes.unread(sock):
+                self.bytes_up += len(data)
+                yield tls.encrypt(data)
+            if has_ended:
+                yield tls.finish()
+
+    def _secure_failed(self, reason: str = "peer_reset") -> None:
+        """Deliver the peer's last bytes, and abort. If the application is still being dialed, wait for that."""
+        if self._is_handshaking:
+            self._handshake_failed(TlsError("reset", "the connection was reset during the handshake"))
+        elif self._secure is None or self._tls is None:
+            return
+        elif self.is_relaying and self._plain is not None:
+            chunks = self._rest_of_secure(self._secure, self._tls, bytes(self._to_plain or b""))
+            self._deliver(self._secure, self._plain, chunks, reason)
+        elif not (self._tls.has_input or last_bytes.has_input(self._secure)):
+            self.close(reason)
+
+    def _rest_of_secure(self, sock: socket.socket, tls: TlsChannel, pending: bytes) -> Iterator[bytes]:
+        if pending:
+            yield pending
+        plaintext = self._proxy.plaintext
+        with suppress(TlsError):
+            for data in () if self._secure_ended else chain([b""], last_bytes.unread(sock)):
+                tls.feed(data)
+                if count := tls.decrypt(plaintext):
+                    self.bytes_down += count
+                    yield bytes(plaintext[:count])
+        if tls.is_input_ended:
+            yield b""
+
+    def _deliver(self, failed: socket.socket, sink: socket.socket, chunks: Iterator[bytes], reason: str) -> None:
+        loop = self._proxy.loop
+        loop.remove(failed.fileno())
+        self.is_relaying = False
+        self._to_plain = self._to_secure = None
+        done = partial(self.close, reason)
+        self._last_bytes = last_bytes.LastBytes(loop, sink, chunks, done, is_proxy=sink is self._secure)
+        if self.policy.dials_first:
+            self.policy.closed()  # a client that reconnects at once must not exceed `MaxConnections`
 
     # -- the handshake ------------------------------------------------------------------------------------------------
 
@@ -543,6 +617,11 @@ class Link:
                 code = sock.connect_ex((target.host, target.port))
         except (OSError, ValueError, OverflowError):
             code = errno.EADDRNOTAVAIL
+        if code == errno.EAGAIN and target.path:  # a blocking `connect` would wait for room in the accept queue
+            self._drop_plain()
+            self._busy_until = self._busy_until or self._proxy.loop.now + target.timeout_s
+            self._proxy.loop.expect(self, _BUSY_PAUSE_S)
+            return
         if code not in (0, errno.EINPROGRESS):
             self._connect_failed(_errno_name(code))
             return
@@ -555,10 +634,10 @@ class Link:
         else:
             self._proxy.loop.expect(self, target.timeout_s)
 
-    def _dial_answered(self, sock: socket.socket | None) -> None:
+    def _dial_answered(self, sock: socket.socket | None, mask: int) -> None:
         if sock is None:
             return
-        code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        code = _connect_error(sock) if mask & _ERROR else 0
         self._dialled = None
         self._proxy.loop.relieve(self)
         if code:
@@ -610,16 +689,10 @@ class Link:
     def _end_plain(self) -> None:
         try:
             self._plain.shutdown(socket.SHUT_WR)  # type: ignore[union-attr]
-        except OSError:
-            self._perform(self.session.broken("application_reset"))
+        except OSError as error:
+            self._plain_failed(error.errno)
             return
         self._perform(self.session.flushed(Side.PLAIN))
-
-    def _secure_lost(self) -> None:
-        if self._is_handshaking:
-            self._handshake_failed(TlsError("reset", "the connection was reset during the handshake"))
-        else:
-            self._perform(self.session.broken("peer_reset"))
 
     def _drop_plain(self) -> None:
         if self._plain is not None:
@@ -638,7 +711,10 @@ class Link:
 
     def _close(self, action: Close) -> None:
         loop = self._proxy.loop
-        was_relaying = self.is_relaying
+        was_relaying = self.has_relayed
+        if self._last_bytes is not None:
+            self._last_bytes.stop()
+            self._last_bytes = None
         self.is_relaying = self._is_handshaking = False
         loop.relieve(self)
         if not was_relaying and self.session.certificate is None and self._tls is not None:
@@ -655,6 +731,15 @@ class Link:
             sock.close()
         self._plain = self._secure = self._tls = self._to_plain = self._to_secure = None
         self._proxy.link_closed(self, action.reason)
+
+
+def _connect_error(sock: socket.socket) -> int:
+    """Return the errno of a failed `connect`, or 0 if the other end has accepted, and has sent or closed since."""
+    try:
+        sock.recv(1, socket.MSG_PEEK)
+    except OSError as error:
+        return error.errno or errno.EIO
+    return 0
 
 
 def _errno_name(code: int | None) -> str:

@@ -41,7 +41,7 @@ from rostra.connect_proxy.hot_restart import (
 from rostra.connect_proxy.inbound import Decision, Inbound, InboundConnections, InboundPolicy
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import LEVEL, Loop
-from rostra.connect_proxy.outbound import Outbound, OutboundPolicy
+from rostra.connect_proxy.outbound import WAITING_SHARE, Outbound, OutboundPolicy
 from rostra.connect_proxy.relay import CHUNK_BYTES_MAX, Link, tune
 from rostra.connect_proxy.session import ConnectionStats, Dial, Edge, Policy
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot, Site
@@ -100,6 +100,17 @@ class Stats:
     closed: Counter[str] = field(default_factory=Counter)
     bytes_to_mesh: int = 0
     bytes_from_mesh: int = 0
+
+
+@dataclass(slots=True, eq=False)
+class _Deadline:
+    """The time limit for all steps of setting up an outbound connection. The link itself limits each step."""
+
+    link: Link
+    deadline_s: float = 0.0
+
+    def expired(self) -> None:
+        self.link.close("timeout")
 
 
 class Process:
@@ -223,6 +234,7 @@ class Proxy(ListenerOwner):
         self.snapshot: ProxySnapshot | None = None
         self.counters = Stats()
         self.links: dict[Policy, Link] = {}
+        self._deadlines: dict[Link, _Deadline] = {}
         self.flows = Flows(self.loop, self.links)
         self.host_names = HostNames(log, self.loop.call_later)
         self._public = ConnectionStats()
@@ -515,7 +527,29 @@ class Proxy(ListenerOwner):
         # Applications on all hosts connect from loopback, so add the node, or all would hash to one endpoint.
         source = f"{self.snapshot.node} {host}" if self.snapshot and host.startswith(("127.", "::")) else host
         policy = OutboundPolicy(outbound, lambda: self.loop.now, self._endpoint_failed, source)
-        self._link(policy, outbound.stats).accept_plain(sock)
+        link = self._link(policy, outbound.stats)
+        link.accept_plain(sock)
+        self._deadlines[link] = deadline = _Deadline(link)
+        self.loop.expect(deadline, outbound.deadline_s)
+        if outbound.waiting or outbound.is_busy():
+            outbound.waiting[policy] = None
+            self.loop.expect(link, outbound.deadline_s * WAITING_SHARE)
+        else:
+            link.dial()
+
+    def _end_setup(self, link: Link) -> None:
+        """Cancel the deadline of a connection that relays or is closed, and give its turn to a waiting one."""
+        deadline = self._deadlines.pop(link, None)
+        if deadline is not None and isinstance(link.policy, OutboundPolicy):
+            self.loop.relieve(deadline)
+            if link.policy.outbound.waiting:
+                self.loop.again(partial(self._dial_next, link.policy.outbound))
+
+    def _dial_next(self, outbound: Outbound) -> None:
+        if outbound.waiting and not outbound.is_busy():
+            policy = next(iter(outbound.waiting))
+            del outbound.waiting[policy]
+            self.links[policy].dial()
 
     def _link(self, policy: Policy, stats: ConnectionStats) -> Link:
         stats.accepted += 1
@@ -558,7 +592,12 @@ class Proxy(ListenerOwner):
         if target is None:
             return False
         addresses = self.addresses_of(target)
-        if not all(application_probe.is_refused(target._replace(host=one)) for one in addresses):
+        try:
+            if not all(application_probe.is_refused(target._replace(host=one)) for one in addresses):
+                return False
+        except OSError as error:
+            effect = "callers cannot avoid this instance while its application is stopped"
+            self.log.limited("warn", "cannot probe the application", "", error=error, effect=effect)
             return False
         self._local_failed("refused" if addresses else "no_address")
         return True
@@ -609,6 +648,7 @@ class Proxy(ListenerOwner):
         self.log.limited("warn", "endpoint failed", f"{name}@{address}", upstream=name, address=address, reason=reason)
 
     def link_relays(self, link: Link) -> None:
+        self._end_setup(link)
         self.flows.began(link)
         link.stats.relayed += 1
         if not self._watches_peers:
@@ -616,6 +656,11 @@ class Proxy(ListenerOwner):
             self.loop.call_later(liveness.CHECK_S, self._watch_peers)
 
     def link_closed(self, link: Link, reason: str) -> None:
+        self._end_setup(link)
+        if reason == "timeout" and isinstance(link.policy, OutboundPolicy):
+            name = link.policy.outbound.upstream.name
+            waited = f"{self.loop.now - link.accepted_at:.1f}s"
+            self.log.limited("warn", "no endpoint was reached in time", name, upstream=name, waited=waited)
         self.flows.ended(link, reason)
         self.links.pop(link.policy, None)
         self._process.grown_bytes -= link.grown_bytes
@@ -784,9 +829,6 @@ class Listener:
         for _ in range(ACCEPTS_PER_TURN):
             listener = self._socket
             if listener is None:
-                return
-            if self._outbound and self._outbound.is_busy():
-                self._pause(listener, 0.005)
                 return
             try:
                 sock, peer = listener.accept()

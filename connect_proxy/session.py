@@ -128,7 +128,7 @@ class Policy(Protocol):
         """Record that the connection to the most recent address is established."""
 
     def closed(self) -> None:
-        """Release the connection's state. Called once."""
+        """Release the connection's state. A further call does nothing."""
 
 
 _NONE: Final[tuple[Action, ...]] = ()

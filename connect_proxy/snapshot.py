@@ -391,6 +391,8 @@ class Priority(Part):
     endpoints: Annotated[tuple[Endpoint, ...], "Endpoints", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()
     connect_timeout_ms: Annotated[int, "ConnectTimeoutMs", TIMEOUT_MS] = CONNECT_TIMEOUT_MS
     site: Annotated[str, "Site", NOTE] = ""  # "": this one
+    #: If the endpoints are mesh gateways: how many attempts the instances behind them may get. Otherwise 0.
+    gateway_attempts: Annotated[int, "GatewayAttempts", COUNT] = 0
 
 
 @dataclass(frozen=True, slots=True)

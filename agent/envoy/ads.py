@@ -35,7 +35,7 @@ from rostra.agent.proxycfg.envoy_snapshots import Setting
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds import defaults, protos
 from rostra.agent.xds.abridged import abridged
-from rostra.agent.xds.bootstrap import CONNECTIONS_MAX, MEMORY_BYTES, MESH_ONLY, SHARES_PORTS
+from rostra.agent.xds.bootstrap import CONNECTIONS_MAX, DELIVERS_BYTES, MEMORY_BYTES, MESH_ONLY, SHARES_PORTS
 from rostra.agent.xds.filters import executable_memory
 from rostra.agent.xds.program import RESET_OBSTACLE, STARTED, SUCCESSOR
 from rostra.agent.xds.resources import dump
@@ -170,6 +170,7 @@ class Ads(Server):
         feed.version = f"{built.major_number}.{built.minor_number}.{built.patch}"
         has_reset_settings = (built.major_number, built.minor_number) >= defaults.RESET_RATE_SINCE
         feed.allows_resets = has_reset_settings and MESH_ONLY in request.node.metadata.fields
+        feed.keeps_earlier_listeners = DELIVERS_BYTES not in request.node.metadata.fields
 
         async def send(update: Update) -> None:
             await stream.send_message(protos.response(update, is_delta))
@@ -351,6 +352,7 @@ def _feed_of(
             connections,
             unknown_keys_log=f"../{name}.unknown_keys" if name in envoys.reporting_keys else "",
             allows_resets=weak_feed.allows_resets,
+            keeps_earlier_listeners=weak_feed.keeps_earlier_listeners,
         )
 
     def predecessor() -> Feed | None:

@@ -152,6 +152,7 @@ class Envoys:
     extension_problems: dict[str, list[str]] = field(default_factory=dict)
     #: By proxy ID: its ports on which another process listens too.
     port_conflicts: dict[str, list[str]] = field(default_factory=dict)
+    probe_errors: dict[str, str] = field(default_factory=dict)
     reached_limits: ReachedLimits = field(default_factory=ReachedLimits)
     #: Milliseconds that an Envoy takes to acknowledge or reject an update.
     updates: Histogram = field(default_factory=Histogram)

@@ -99,6 +99,18 @@ def ends_of(report: Json, *, of_upstream: bool = False) -> Ends:
     return parse_address(report["local"]), parse_address(report["remote"])
 
 
+def other_sockets(reports: Iterable[Json]) -> dict[Ends, Ends]:
+    """Map each socket of the reported TCP connections to its other one. Envoy would close that in order."""
+    found: dict[Ends, Ends] = {}
+    for report in reports:
+        with suppress(*MALFORMED):
+            if not decode_chain(report["chain"]).is_http:
+                accepted = ends_of(report)
+                dialed = ends_of(report, of_upstream=True)
+                found |= {accepted: dialed, dialed: accepted}
+    return found
+
+
 def peer_name(snapshot: ProxySnapshot, uri: str) -> str:
     """Return the service of a SPIFFE ID, with its site. Return "" unless it is a service of this or a linked site."""
     source = Inbound(snapshot).source(uri)

@@ -17,7 +17,15 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.supervision.resets import request_reset
 from rostra.agent.envoy.supervision.sockets import Address, Ends, Selection, covers
 from rostra.agent.flows.pipes import Pipes
-from rostra.agent.proxies.connection_rules import MALFORMED, Authorizer, Cause, Configuration, ends_of, parse_reports
+from rostra.agent.proxies.connection_rules import (
+    MALFORMED,
+    Authorizer,
+    Cause,
+    Configuration,
+    ends_of,
+    other_sockets,
+    parse_reports,
+)
 from rostra.agent.proxies.stale_connections import stale_connections
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds.filters.open_connections import Chain
@@ -44,6 +52,7 @@ async def close_denied_connections(envoys: Envoys) -> None:
     """Read the reports of this host's Envoys and reset the denied connections, until cancelled."""
     clock = asyncio.get_running_loop().time
     due = dict[Ends, Cause]()
+    due_with_them = set[Ends]()
     is_due = asyncio.Event()
     authorizer = Authorizer(partial(configuration_of, envoys), partial(_why_closed, envoys))
 
@@ -55,6 +64,7 @@ async def close_denied_connections(envoys: Envoys) -> None:
             denied := stale_connections(envoys, reports) | authorizer.denied(reports, clock())
         ):
             due.update(denied)
+            due_with_them.update(other for ends, other in other_sockets(reports).items() if ends in denied)
             is_due.set()
 
     def follow() -> None:
@@ -77,9 +87,11 @@ async def close_denied_connections(envoys: Envoys) -> None:
                     await asyncio.sleep(BATCH_S)
                     is_due.clear()
                     batch = due.copy()
+                    selection = Selection(due_with_them | batch.keys())
                     due.clear()
-                    closed = await reset(envoys, Selection(batch.keys()))
-                    for cause, count in Counter(batch[ends] for ends in closed or ()).items():
+                    due_with_them.clear()
+                    closed = await reset(envoys, selection)
+                    for cause, count in Counter(batch[ends] for ends in closed or () if ends in batch).items():
                         log.warn("connections of Envoy closed", **cause._asdict(), connections=count)
                 authorizer.forget(envoys.local.with_draining, clock())
                 _report_short_drain(envoys)

@@ -13,7 +13,7 @@ from typing import Any
 
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.supervision.sockets import Ends, Selection
-from rostra.agent.proxies.connection_rules import ends_of, peer_name
+from rostra.agent.proxies.connection_rules import ends_of, other_sockets, peer_name
 from rostra.agent.proxies.denied_connections import BATCH_MAX, configuration_of, observe_reports, reset
 from rostra.agent.xds.filters.open_connections import decode_chain
 from rostra.mesh.fields import Json
@@ -33,6 +33,7 @@ async def ask_envoys(
         return []
     asked_us = time.time_ns() // 1000
     streams = dict[tuple[Ends, str], tuple[tuple[str, ...], int, int]]()
+    both_sockets = set[Ends]()
 
     @cache
     def selected(encoded: str, uri: str) -> tuple[str, ...]:
@@ -51,11 +52,12 @@ async def ask_envoys(
             ends = ends_of(report, of_upstream=is_outbound)
             to_mesh, from_mesh = ("received", "sent") if is_outbound else ("sent", "received")
             streams[ends, report["start"]] = (*row, ends[1][0]), int(report[to_mesh]), int(report[from_mesh])
+            both_sockets.update(other_sockets([report]))
 
     await observe_reports(envoys, observe)
     connections = {ends: stream[0] for (ends, _), stream in streams.items()}
     if closes and connections:
-        if await reset(envoys, Selection(connections.keys())) is None:
+        if await reset(envoys, Selection(both_sockets | connections.keys())) is None:
             return None
         log.warn("connections closed by an operator", connections=len(connections), source=source, to=destination)
     sizes = defaultdict[tuple[str, ...], Counter[str]](Counter)

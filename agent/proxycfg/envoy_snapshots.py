@@ -92,6 +92,7 @@ class Setting(NamedTuple):
     connections_log: str = ""
     unknown_keys_log: str = ""
     allows_resets: bool = False
+    keeps_earlier_listeners: bool = False
 
 
 class View(NamedTuple):
@@ -273,6 +274,8 @@ class EnvoyProxy(FollowedProxy):
             connections_log=self.setting.connections_log,
             unknown_keys_log=self.setting.unknown_keys_log,
             allows_resets=self.setting.allows_resets,
+            keeps_earlier_listeners=self.setting.keeps_earlier_listeners,
+            is_started_by_hand=self.setting.is_whole,
             replaces_forwarded=self._owner.replaces_forwarded,
             may_run_scripts=self.setting.takes_hatches and self._owner.takes_hatches,
         )

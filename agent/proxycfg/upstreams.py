@@ -27,6 +27,7 @@ from rostra.agent.proxycfg.switchover import watch_switchover
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.views.prepared_query import Definitions, by_name
 from rostra.agent.xds.traffic import CLOSED, Route, Switchover
+from rostra.connect_proxy.attempts import ATTEMPTS_EACH_MAX, ATTEMPTS_MAX
 from rostra.connect_proxy.snapshot import (
     CONNECT_TIMEOUT_MS_MAX,
     DOCUMENT_BYTES_MAX,
@@ -231,7 +232,7 @@ def resolve(
         found = rule.choose(lambda rule: _until_served(local, watched, rule))
         target, instances = (local[len(found) - 1], found[-1]) if any(found) else (targets[0], ())
         identity = ServiceIdentity(here.trust_domain, here.datacenter, target["Service"]).uri
-        priorities = tuple(map(_priority, routes, served))
+        priorities = tuple(_priority(route, endpoints, watched, rule) for route, endpoints in zip(routes, served))
         switchover = switchover_in(chain, watched, rule)
     except (BadIdentity, BadRequest) as error:
         _limited.warn("upstream is not a valid mesh service", key=name, upstream=name, error=str(error))
@@ -336,9 +337,12 @@ def endpoints_of(route: Route, watched: WatchSet, rule: MeshRule = DEFAULT_RULE)
     return gateways[:ENDPOINTS_MAX] if instances and theirs else ()
 
 
-def _priority(route: Route, found: tuple[Endpoint, ...]) -> Priority:
+def _priority(route: Route, found: tuple[Endpoint, ...], watched: WatchSet, rule: MeshRule) -> Priority:
     name = route.server_name[:NAME_CHARS_MAX]
-    return Priority(route.identity, name, found, _timeout_ms(route.connect_timeout_ns), route.site[:NAME_CHARS_MAX])
+    timeout_ms = _timeout_ms(route.connect_timeout_ns)
+    instances = max(1, len(watched.each(*_behind(route, watched, rule)))) if route.via and found else 0
+    gateway_attempts = min(ATTEMPTS_MAX, ATTEMPTS_EACH_MAX * instances)
+    return Priority(route.identity, name, found, timeout_ms, route.site[:NAME_CHARS_MAX], gateway_attempts)
 
 
 def _timeout_ms(timeout_ns: int) -> int:

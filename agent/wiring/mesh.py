@@ -14,6 +14,7 @@ from rostra.agent.envoy.monitoring.health import LeaderReport, report_problems
 from rostra.agent.envoy.monitoring.key_sets import watch_key_sets
 from rostra.agent.envoy.monitoring.limit_stats import watch_limits
 from rostra.agent.envoy.monitoring.port_conflicts import report_port_conflicts
+from rostra.agent.envoy.monitoring.probe_errors import report_probe_errors
 from rostra.agent.envoy.monitoring.sidecar_health import report_refusing_sidecars
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.denied_connections import close_denied_connections
@@ -95,6 +96,7 @@ def _start_tasks(tasks: Tasks, agent: Agent) -> None:
     tasks.supervise("report problems of proxies", lambda: report.keep_sending(agent.servers))
     tasks.supervise("refusing sidecars", partial(report_refusing_sidecars, envoys))
     tasks.supervise("port conflicts", partial(report_port_conflicts, envoys))
+    tasks.supervise("errors of application probes", partial(report_probe_errors, envoys))
     tasks.supervise("limits of Envoy", partial(watch_limits, envoys))
     tasks.supervise("validity of leaves", partial(report_invalid_leaves, envoys.configs))
     tasks.supervise("key sets of Envoy", partial(watch_key_sets, envoys))

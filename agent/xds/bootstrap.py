@@ -10,6 +10,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from rostra.agent.xds import defaults, tls
+from rostra.agent.xds.runtime_flags import RESET_FLAGS, RUNTIME_FLAGS
 from rostra.agent.xds.shapes import BY_ADS, LISTENERS, Compiled, address, duration, extension, some
 from rostra.agent.xds.upstreams import routes
 from rostra.mesh.fields import Json
@@ -21,6 +22,8 @@ SHARES_PORTS = "rostra_shares_ports"
 #: A node metadata key: the Envoy is no ingress or API gateway, and does not limit cancelled streams. An Envoy from an
 #: earlier release lacks it, so that an upgrade of the agent does not replace all of its HTTP listeners.
 MESH_ONLY = "rostra_mesh_only"
+#: A node metadata key: the Envoy has `RUNTIME_FLAGS`. One from an earlier release lacks it, and keeps its listeners.
+DELIVERS_BYTES = "rostra_delivers_bytes"
 #: Node metadata keys: the capacity of an Envoy that the agent runs.
 CONNECTIONS_MAX = "rostra_connections_max"
 MEMORY_BYTES = "rostra_memory_bytes"
@@ -55,7 +58,7 @@ class Start(NamedTuple):
     agent_name: str = ""  # the name in the agent's certificate
     ready: str = ""
     scrape_path: str = "/metrics"
-    features: tuple[str, ...] = ()  # runtime flags to enable in this Envoy binary
+    features: tuple[str, ...] = RESET_FLAGS  # those of `RUNTIME_FLAGS` that this Envoy binary has
     shares_ports: bool = False
     files_max: int = 0  # the limits of the process, or 0 if they are unknown
     memory_bytes: int = 0
@@ -76,9 +79,9 @@ def bootstrap(start: Start) -> Json:
     pages = _pages(config, start.scrape_path, start.ready)
     sinks = [*_sinks(config), *config.get("envoy_extra_stats_sinks_json", ())]
     static = [agent, _cluster("self_admin", start.admin)]
-    runtime = {"re2.max_program_size.error_level": 1 << 20} | dict.fromkeys(start.features, True)
+    runtime = {"re2.max_program_size.error_level": 1 << 20} | {flag: RUNTIME_FLAGS[flag] for flag in start.features}
     flush = "envoy_stats_flush_interval" in config and duration(config["envoy_stats_flush_interval"])
-    metadata: Json = {"namespace": "default"} | some(**{SHARES_PORTS: start.shares_ports})
+    metadata: Json = {"namespace": "default", DELIVERS_BYTES: True} | some(**{SHARES_PORTS: start.shares_ports})
     if start.is_mesh_only:
         runtime |= defaults.NO_PREMATURE_RESET_LIMIT
         metadata[MESH_ONLY] = True

@@ -44,6 +44,9 @@ _CLIENT_IDLE = "3600s"
 #: A request is lost if the server closes an idle connection just as Envoy reuses it, so Envoy must close first. The
 #: shortest default among common servers is gunicorn's 2 s, and most servers cannot be set to less than 1 s.
 _APPLICATION_IDLE_MS = 900
+#: In a shared pool, one failed attempt fails all clients that wait for the same endpoint. Their own connections then
+#: stay open without a client, and a later client gets one that the server has closed.
+_TCP_POOL: Json = {"connection_pool_per_downstream_connection": True}
 NO_REUSE: Json = {"max_requests_per_connection": 1}
 
 #: Servers should accept this many streams (RFC 9113, 6.5.2). Envoy opens further connections as needed.
@@ -110,14 +113,14 @@ def application_reuse(config: Json) -> Json:
 
 
 def application_pool(protocol: str, config: Json) -> Json:
-    """Return the HTTP settings of a cluster that leads to an application or to an external server."""
+    """Return the pool settings of a cluster that leads to an application or to an external server."""
     return pool(protocol, application_reuse(config))
 
 
 def pool(protocol: str, reuse: Json, pings: Json | None = None) -> Json:
-    """Return the HTTP settings of a cluster. With the protocol "", the cluster uses each request's own version."""
+    """Return the pool settings of a cluster. With the protocol "", the cluster uses each request's own version."""
     if protocol == "tcp":
-        return {}
+        return dict(_TCP_POOL)
     streams = _HTTP2 | {"max_concurrent_streams": _STREAMS, "initial_stream_window_size": 4 << 20}
     http1 = {"http_protocol_options": _HTTP1}
     http2 = {"http2_protocol_options": streams | ({"connection_keepalive": pings} if pings else {})}

@@ -32,6 +32,7 @@ from pathlib import Path
 
 from rostra.agent.xds import pinned
 from rostra.agent.xds.filters import executable_memory
+from rostra.agent.xds.runtime_flags import RESET_FLAGS, RUNTIME_FLAGS
 from rostra.runtime.process import core_dumps
 
 #: The supported versions of Envoy, newest first.
@@ -45,8 +46,6 @@ USER = "rostra-envoy"
 UNNAMED_USER_ID = 60900
 #: The directory into which the package rostra-envoy installs Envoy.
 PACKAGED = "/usr/lib/rostra-envoy"
-#: Without this flag, an instance looks idle while requests wait to connect, so one that hangs attracts nearly all.
-_COUNTS_PENDING = "envoy.reloadable_features.least_request_lb_count_pending_requests"
 #: A key of `Start.config` and of the node metadata: why Envoy's parent does not reset its connections, or "".
 RESET_OBSTACLE = "rostra_reset_obstacle"
 #: A key of `Start.config` for an Envoy that is not shared: present unless it is an ingress or API gateway.
@@ -114,17 +113,15 @@ def unusable(path: str) -> str:
 
 
 def features_of(path: str) -> tuple[str, ...]:
-    """Return those of the runtime flags that Rostra enables which this Envoy binary supports.
-
-    An unsupported flag must not be set, because Envoy logs it as an internal bug.
-    """
+    """Return those of the runtime flags that Rostra sets which this Envoy binary has."""
     with (
         suppress(OSError, ValueError),
         open(path, "rb") as file,
         mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as code,
     ):
-        return (_COUNTS_PENDING,) * (code.find(_COUNTS_PENDING.encode()) >= 0)
-    return ()
+        if code[:4] == b"\x7fELF":  # a wrapper script says nothing about the version
+            return tuple(flag for flag in RUNTIME_FLAGS if code.find(flag.encode()) >= 0)
+    return RESET_FLAGS
 
 
 def user_ids() -> tuple[int, int]:

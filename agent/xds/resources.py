@@ -51,6 +51,9 @@ class Compiler:
             shares_ports=traffic.shares_ports,
             replaces_forwarded=traffic.replaces_forwarded,
             allows_resets=traffic.allows_resets,
+            keeps_earlier_listeners=traffic.keeps_earlier_listeners,
+            is_started_by_hand=traffic.is_started_by_hand,
+            node=s.node,
         )
         if traffic.connections_log:
             own = own._replace(connections_log=traffic.connections_log, proxy_id=s.proxy_id)
@@ -94,6 +97,7 @@ class Compiler:
             whole.origins |= compiled.origins
             whole.sources |= compiled.sources
             whole.replaceable |= compiled.replaceable
+            whole.alternatives |= compiled.alternatives
             whole.chains |= compiled.chains
             whole.switchovers |= compiled.switchovers
             whole.addresses |= compiled.addresses

@@ -83,6 +83,10 @@ class Own(NamedTuple):
     unknown_keys_log: str = ""
     #: Whether the listeners for the mesh and for local applications let a client cancel streams at any rate.
     allows_resets: bool = False
+    #: Whether a release before 0.7.0 has started the Envoy. Its TCP listeners stay as they are until it is reloaded.
+    keeps_earlier_listeners: bool = False
+    is_started_by_hand: bool = False
+    node: str = ""
 
     def upstream_stat(self, target: str, site: str) -> str:
         """Return the stat prefix of a filter chain that leads to `[SUBSET.]SERVICE`."""
@@ -103,6 +107,16 @@ class Origin(NamedTuple):
 
     name: str = ""
     has_default: bool = False
+
+
+class Alternatives(NamedTuple):
+    """Which further addresses the endpoints of a TCP cluster get. See `upstreams/alternatives.py`."""
+
+    addresses: int
+    seed: str = ""
+    #: The endpoints are mesh gateways, or only those of the last priority, which lead to the instances of the others.
+    are_gateways: bool = False
+    ends_with_gateways: bool = False
 
 
 class AppliedExtension(NamedTuple):
@@ -144,6 +158,8 @@ class Compiled:
     sources: dict[Key, str] = field(default_factory=dict)
     #: The certificates that share a filter chain with others, and so must not be missing.
     replaceable: set[Key] = field(default_factory=set)
+    #: By cluster, for those that get their alternatives once their host names are resolved.
+    alternatives: dict[str, Alternatives] = field(default_factory=dict)
     #: The listeners of this part are left out, but their open connections still need its other resources.
     drains: bool = False
 

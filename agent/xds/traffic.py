@@ -193,5 +193,7 @@ class Traffic(NamedTuple):
     replaces_forwarded: bool = False  # see `Own`
     unknown_keys_log: str = ""  # see `Own`
     allows_resets: bool = False  # see `Own`
+    keeps_earlier_listeners: bool = False  # see `Own`
+    is_started_by_hand: bool = False
     refuses_inbound: bool = False  # see `ListenerPlan`
     released: frozenset[tuple[str, int]] = frozenset()  # see `ListenerPlan`

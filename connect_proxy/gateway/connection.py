@@ -2,6 +2,8 @@
 
     READING ─ClientHello→ CONNECTING ─ClientHello sent→ WAITING ─first byte of the reply→ RELAYING → CLOSED
 
+If a socket fails in RELAYING, the connection is DELIVERING until the other one has got its last bytes.
+
 Until an endpoint has replied, the client has seen nothing of it. So an endpoint that fails in CONNECTING or WAITING is
 replaced by another, which gets the same ClientHello. For a site that dials out, a tunnel's connection takes the place
 of a dialled one.
@@ -17,14 +19,23 @@ import struct
 from collections.abc import Container
 from contextlib import suppress
 from enum import Enum
+from functools import partial
 from typing import Final, Protocol
 
 from rostra.connect_proxy.balance import Balancer, Target
-from rostra.connect_proxy.gateway.hello import HELLO_BYTES_MAX, UNRECOGNIZED_NAME, BadHello, Hello, HelloReader
+from rostra.connect_proxy.gateway.hello import (
+    HELLO_BYTES_MAX,
+    INTERNAL_ERROR,
+    UNRECOGNIZED_NAME,
+    BadHello,
+    Hello,
+    HelloReader,
+)
 from rostra.connect_proxy.gateway.liveness import CHECK_S, is_dead, keep_alive
 from rostra.connect_proxy.gateway.pump import Buffers, Pump
-from rostra.connect_proxy.gateway.routes import LINK, OUTBOUND, Found
+from rostra.connect_proxy.gateway.routes import INBOUND, LINK, OUTBOUND, Found
 from rostra.connect_proxy.host_names import HostNames
+from rostra.connect_proxy.last_bytes import LastBytes, had_finished
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.relay import family_of
 from rostra.connect_proxy.snapshot import Endpoint
@@ -47,6 +58,7 @@ class State(Enum):
     CONNECTING = "connecting"
     WAITING = "waiting"
     RELAYING = "relaying"
+    DELIVERING = "delivering"
     CLOSED = "closed"
 
 
@@ -92,6 +104,8 @@ class Connection:
         self._pumps: tuple[Pump, ...] = ()
         self._caller: Caller | None = None
         self._pairings = 0
+        self._was_refused = False  # an endpoint was reachable, and has refused
+        self._last_bytes: LastBytes | None = None
 
     def start(self) -> None:
         self._owner.loop.expect(self, self._owner.handshake_timeout_s)
@@ -122,9 +136,11 @@ class Connection:
         """Close both sockets. A connection that was still relaying is reset, so that neither side takes it as ended."""
         if self.state is State.CLOSED:
             return
-        is_reset = self.state is State.RELAYING and reason != "done"
+        is_reset = self.state in (State.RELAYING, State.DELIVERING) and reason != "done"
         self.state = State.CLOSED
         self._owner.loop.relieve(self)
+        if self._last_bytes is not None:
+            self._last_bytes.stop()
         for pump in self._pumps:
             pump.stop()
         for sock in (self._client, self._server) if is_reset else ():
@@ -208,6 +224,9 @@ class Connection:
             return
         target = self._target = balancer.pick(owner.loop.now, self._tried) if len(self._tried) < ATTEMPTS_MAX else None
         if target is None:
+            if self._was_refused and found.direction == INBOUND:
+                with suppress(OSError):  # a reply keeps a gateway before this one from trying these instances again
+                    self._client.send(INTERNAL_ERROR)
             self.close("endpoints_failed" if self._tried else "no_endpoint")
             return
         self._tried.append(target)
@@ -272,6 +291,7 @@ class Connection:
         except BlockingIOError:
             return
         except OSError as error:
+            self._was_refused |= isinstance(error, ConnectionError)
             self._failed(error.strerror or str(error))
             return
         if self._target is not None:
@@ -316,8 +336,8 @@ class Connection:
         buffers = self._owner.buffers
         client = self._client
         keep_alive(client)
-        up = Pump(loop, buffers, client, server, self._pump_ended)
-        down = Pump(loop, buffers, server, client, self._pump_ended)
+        up = Pump(loop, buffers, client, server, self._pump_ended, self._socket_failed)
+        down = Pump(loop, buffers, server, client, self._pump_ended, self._socket_failed)
         self._pumps = (up, down)
         up.reverse = down
         down.reverse = up
@@ -328,10 +348,22 @@ class Connection:
         down.run()
         up.run()
 
-    def _pump_ended(self, is_broken: bool) -> None:
-        if is_broken:
-            self.close("reset")
-        elif all(pump.is_done for pump in self._pumps):
+    def _socket_failed(self, failed: socket.socket, code: int | None) -> None:
+        if self.state is not State.RELAYING or self._server is None:
+            return
+        loop = self._owner.loop
+        is_client = failed is self._client
+        chunks = self._pumps[0 if is_client else 1].rest(has_finished=had_finished(failed, code))
+        for pump in self._pumps:
+            pump.stop()
+        self.state = State.DELIVERING
+        loop.relieve(self)
+        loop.remove(failed.fileno())
+        sink = self._server if is_client else self._client
+        self._last_bytes = LastBytes(loop, sink, chunks, partial(self.close, "reset"), is_proxy=True)
+
+    def _pump_ended(self) -> None:
+        if all(pump.is_done for pump in self._pumps):
             self.close("done")
         elif self._pumps[1].is_done:
             self._owner.destination_closed(self)

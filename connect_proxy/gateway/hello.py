@@ -19,6 +19,8 @@ _RECORD_HEADER_BYTES: Final = 5
 _NAME: Final = re.compile(rb"[!-~]{1,253}")
 #: A TLS record with the fatal alert `unrecognized_name`.
 UNRECOGNIZED_NAME: Final = bytes((21, 3, 3, 0, 2, 2, 112))
+#: The same with `internal_error`.
+INTERNAL_ERROR: Final = bytes((21, 3, 3, 0, 2, 2, 80))
 
 
 class BadHello(ValueError):

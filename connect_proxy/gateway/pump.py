@@ -11,10 +11,11 @@ import fcntl
 import os
 import select
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
+from rostra.connect_proxy.last_bytes import unread
 from rostra.connect_proxy.loop import Loop
 
 SMALL_BYTES: Final = 16 << 10
@@ -44,7 +45,7 @@ class Buffers:
 class Pump:
     """Copies from `source` to `sink`, and half-closes `sink` at the end of `source`.
 
-    `ended(is_broken)` is called once: after the half-close, or when either socket fails.
+    `ended()` is called after the half-close. If either socket fails, `failed(socket, errno)` is called instead.
     """
 
     __slots__ = (
@@ -52,6 +53,7 @@ class Pump:
         "_at_end",
         "_buffers",
         "_ended",
+        "_failed",
         "_held",
         "_is_bulk",
         "_is_queued",
@@ -63,13 +65,20 @@ class Pump:
     )
 
     def __init__(
-        self, loop: Loop, buffers: Buffers, source: socket.socket, sink: socket.socket, ended: Callable[[bool], None]
+        self,
+        loop: Loop,
+        buffers: Buffers,
+        source: socket.socket,
+        sink: socket.socket,
+        ended: Callable[[], None],
+        failed: Callable[[socket.socket, int | None], None],
     ) -> None:
         self._again = loop.again
         self._buffers = buffers
         self._source = source
         self._sink = sink
         self._ended = ended
+        self._failed = failed
         self._held: memoryview | None = None
         self._is_bulk = self._is_queued = self.is_done = False
         self._at_end = True  # EOF may follow the data, so a short read does not prove that the socket is drained
@@ -81,7 +90,7 @@ class Pump:
         if mask & _ENDS:
             self._at_end = True
             if mask & select.EPOLLERR and (self.is_done or self._held is not None):
-                self._ended(True)  # no read would report this error
+                self._failed(self._source, None)  # no read would report this error
                 return
         if mask & (_IN | _ENDS) and not self._is_queued:
             self.run()
@@ -92,6 +101,20 @@ class Pump:
         """Stop copying, and drop what is held."""
         self.is_done = True
         self._hold(None)
+
+    def rest(self, *, has_finished: bool) -> Iterator[bytes]:
+        """Return the chunks that are left of a failed source, for `LastBytes`. Call this before `stop`."""
+
+        def chunks(held: bytes) -> Iterator[bytes]:
+            if held:
+                yield held
+            for data in unread(self._source):
+                self.moved += len(data)
+                yield data
+            if has_finished:
+                yield b""
+
+        return chunks(bytes(self._held or b""))
 
     def run(self) -> None:
         """Copy one chunk, and queue the next call if there may be more."""
@@ -108,27 +131,36 @@ class Pump:
                 has_more = self._is_bulk = count == SMALL_BYTES
                 if count:
                     self._send(scratch[:count])
-            if not count:
-                self._sink.shutdown(socket.SHUT_WR)
         except BlockingIOError:
             self._at_end = False
             return
-        except OSError:
-            self._ended(True)
+        except OSError as error:
+            self._failed(self._source, error.errno)
             return
         self.moved += count
         if not count:
-            self.is_done = True
-            self._ended(False)
+            self._finish()
         elif (has_more or self._at_end) and self._held is None and not self._is_queued:
             self._is_queued = True
             self._again(self.run)
+
+    def _finish(self) -> None:
+        try:
+            self._sink.shutdown(socket.SHUT_WR)
+        except OSError as error:
+            self._failed(self._sink, error.errno)
+            return
+        self.is_done = True
+        self._ended()
 
     def _send(self, data: memoryview) -> None:
         try:
             sent = self._sink.send(data)
         except BlockingIOError:
             sent = 0
+        except OSError as error:
+            self._failed(self._sink, error.errno)
+            return
         if sent < len(data):
             self._hold(memoryview(bytes(data[sent:])))
 
@@ -142,11 +174,12 @@ class Pump:
                 left -= os.splice(buffers.pipe_out, self._sink.fileno(), count, flags=os.SPLICE_F_NONBLOCK)
         except BlockingIOError:
             pass
-        finally:
-            # Also after an error, or another connection would get these bytes. One read empties a pipe.
-            if left:
-                self._hold(memoryview(os.read(buffers.pipe_out, left)))
+        except OSError as error:
+            os.read(buffers.pipe_out, left)  # or another connection would get these bytes
+            self._failed(self._sink, error.errno)
+            return count
         if left:
+            self._hold(memoryview(os.read(buffers.pipe_out, left)))  # one read empties a pipe
             self._flush()  # a short splice does not prove that the socket is full, so no event may follow
         return count
 
@@ -157,8 +190,8 @@ class Pump:
             sent = self._sink.send(held)
         except BlockingIOError:
             return
-        except OSError:
-            self._ended(True)
+        except OSError as error:
+            self._failed(self._sink, error.errno)
             return
         self._hold(held[sent:] or None)
         if self._held is None and not self._is_queued:

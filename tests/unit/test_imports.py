@@ -51,6 +51,7 @@ ALLOWED = {
         "mesh",
         "runtime.parsing.hcl",
         "agent.definitions.watch",
+        "connect_proxy.attempts",
         "runtime.concurrency.backoff",
         "runtime.clients.client_settings",
         "runtime.clients.client_tls",

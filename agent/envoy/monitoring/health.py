@@ -50,6 +50,10 @@ LOOKS_MIN = 5
 ALARM_S = 14 * 86400
 _UNREADABLE = re.compile("unable to read file|Invalid path|unable to add filesystem watch")
 _PAUSED = "it refuses new calls: it is in maintenance mode, and the catalog cannot be updated"
+_EARLIER_ENVOY = (
+    "its Envoy was started by a release before 0.7.0, so it can lose the last bytes of a TCP connection, and tries to"
+    " connect for minutes. Reload rostra-proxies, or restart an Envoy that you start with a new bootstrap configuration"
+)
 
 log = _log.get("agent.envoy")
 
@@ -93,6 +97,8 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         status["Notes"].append(_PAUSED)
     if feed and feed.short_drain and str(feed.short_drain) not in status["Problems"]:
         status["Notes"].append(str(feed.short_drain))
+    if feed and feed.keeps_earlier_listeners:
+        status["Notes"].append(_EARLIER_ENVOY)
     if reached := envoys.reached_limits.of(service_of(row)):
         status["LimitsReached"] = reached
     if invalid := leaf_problem(envoys.configs, row.id):
@@ -269,6 +275,8 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
         found = dict.fromkeys([*feed.refusals(proxy_id), *envoys.extension_problems.get(proxy_id, ())])
         yield from (_with_user(envoys, proxy_id, text) for text in found)
         yield from envoys.port_conflicts.get(proxy_id, ())
+        if proxy_id in envoys.probe_errors:
+            yield envoys.probe_errors[proxy_id]
         if feed.short_drain and feed.short_drain.remedy and envoys.configs.tcp_engine == "envoy":
             yield str(feed.short_drain)
     elif envoys.needs_envoy(proxy_id) and envoys.lack:

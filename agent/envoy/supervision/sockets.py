@@ -1,8 +1,8 @@
 """Reset single TCP connections of a running Envoy, which has no API for that.
 
 Envoy's parent duplicates the socket with pidfd_getfd(2) and disconnects it. The peer gets a TCP reset, and Envoy gets
-an error on which it closes the other half of the relayed connection. This needs Linux 5.6 and permission to trace
-Envoy.
+an error on which it closes the other half of the relayed connection. That half ends with a reset only if it is selected
+too. This needs Linux 5.6 and permission to trace Envoy.
 """
 
 from __future__ import annotations
@@ -80,12 +80,15 @@ def reset(pid: int, selection: Selection) -> set[Ends]:
     done: set[Ends] = set()
     for borrowed in borrow_all(pid):
         if (ends := _ends_of(borrowed)) is not None and selection.includes(ends):
-            disconnect(borrowed)
+            _forbid_orderly_close(borrowed)
             done.add(ends)
         elif ends is None and borrowed.proto == socket.IPPROTO_TCP:
             with suppress(OSError):  # it does not share its port
                 if borrowed.getsockname()[:2] in selection.released:
                     take_all(borrowed)
+    for borrowed in borrow_all(pid) if done else ():
+        if _ends_of(borrowed) in done:
+            disconnect(borrowed)
     return done
 
 
@@ -118,6 +121,13 @@ def parse_address(text: str) -> Address:
     """Parse an address as Envoy logs it: `10.0.0.1:80` or `[fd00::1]:80`. Raises ValueError."""
     host, _, port = text.rpartition(":")
     return _plain(host.strip("[]")), int(port)
+
+
+def _forbid_orderly_close(sock: socket.socket) -> None:
+    """Make Envoy's own `close` send a reset, and hold back its close_notify, in case Envoy is faster than we are."""
+    if sock.family != socket.AF_UNIX:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
 
 
 @contextmanager

@@ -1,5 +1,5 @@
 -- Matches while the application refuses connections: see connect_proxy/application_probe.py.
--- The agent defines FAMILY and ADDRESS (a struct sockaddr) above. Any error means "no match".
+-- The agent defines FAMILY, ADDRESS (a struct sockaddr) and ERROR_FILE above. An error means "no match", and is reported.
 local AF_UNIX = 1
 local SOCK_STREAM = 1
 local SOCK_DGRAM = 2
@@ -11,10 +11,12 @@ local IPPROTO_TCP = 6
 local TCP_DEFER_ACCEPT = 9
 local ENOENT = 2
 local ECONNREFUSED = 111
+local REPORT_EVERY_S = 60
 
 local is_supported, ffi = pcall(function()
   local ffi = require("ffi")
-  assert(ffi.os == "Linux" and (ffi.arch == "x64" or ffi.arch == "arm64")) -- the constants differ elsewhere
+  -- The constants differ elsewhere.
+  assert(ffi.os == "Linux" and (ffi.arch == "x64" or ffi.arch == "arm64"), "this platform is not supported")
   jit.off() -- a sandbox may forbid executable memory
   ffi.cdef([[
     int socket(int, int, int);
@@ -29,13 +31,21 @@ local is_supported, ffi = pcall(function()
 end)
 
 local is_down
+local reported_at = 0
+
+local function check(result, call)
+  if result < 0 then
+    error(call .. " failed with errno " .. ffi.errno(), 0)
+  end
+  return result
+end
 
 -- Binds to any address of the family, and returns the port as the two bytes that follow the family in a sockaddr.
 local function bind(probe)
   local source = ffi.new("char[?]", #ADDRESS)
   ffi.copy(source, ADDRESS, 2)
-  assert(ffi.C.bind(probe, source, #ADDRESS) == 0)
-  assert(ffi.C.getsockname(probe, source, ffi.new("unsigned[1]", #ADDRESS)) == 0)
+  check(ffi.C.bind(probe, source, #ADDRESS), "bind")
+  check(ffi.C.getsockname(probe, source, ffi.new("unsigned[1]", #ADDRESS)), "getsockname")
   return ffi.string(source + 2, 2)
 end
 
@@ -45,8 +55,8 @@ local function is_refused(probe)
     return code == ECONNREFUSED or code == ENOENT
   end
   local value = ffi.new("int[2]", 1, 0)
-  assert(ffi.C.setsockopt(probe, IPPROTO_TCP, TCP_DEFER_ACCEPT, value, 4) == 0)
-  assert(ffi.C.setsockopt(probe, SOL_SOCKET, SO_LINGER, value, 8) == 0)
+  check(ffi.C.setsockopt(probe, IPPROTO_TCP, TCP_DEFER_ACCEPT, value, 4), "setsockopt")
+  check(ffi.C.setsockopt(probe, SOL_SOCKET, SO_LINGER, value, 8), "setsockopt")
   if bind(probe) == ADDRESS:sub(3, 4) then
     return is_down()
   end
@@ -56,17 +66,34 @@ local function is_refused(probe)
 end
 
 function is_down()
-  local probe = ffi.C.socket(FAMILY, (FAMILY == AF_UNIX and SOCK_DGRAM or SOCK_STREAM) + SOCK_NONBLOCK, 0)
-  assert(probe >= 0)
+  local kind = FAMILY == AF_UNIX and SOCK_DGRAM or SOCK_STREAM
+  local probe = check(ffi.C.socket(FAMILY, kind + SOCK_NONBLOCK, 0), "socket")
   local succeeded, result = pcall(is_refused, probe)
   ffi.C.close(probe)
-  return succeeded and result
+  if not succeeded then
+    error(result, 0)
+  end
+  return result
+end
+
+local function report(problem)
+  if math.abs(os.time() - reported_at) < REPORT_EVERY_S then
+    return
+  end
+  reported_at = os.time()
+  io.stderr:write("rostra: warning: cannot probe the application: " .. tostring(problem) .. "\n")
+  if ERROR_FILE then
+    io.open(ERROR_FILE, "w"):close()
+  end
 end
 
 function envoy_match(_)
-  if not is_supported then
-    return false
+  local succeeded, result = false, ffi
+  if is_supported then
+    succeeded, result = pcall(is_down)
   end
-  local succeeded, result = pcall(is_down)
+  if not succeeded then
+    pcall(report, result)
+  end
   return succeeded and result
 end

@@ -27,16 +27,22 @@ def refusal(own: Own, application: Address, protocol: str) -> Json:
     hosts = [""] if application.path else fixed_addresses(Targets(own.targets), application.host)
     if not hosts or not (application.port or application.path):
         return {}
-    conditions = [_is_down(host, application) for host in hosts]
+    conditions = [_is_down(own, host, application) for host in hosts]
     if protocol != "tcp":
         conditions.insert(0, {"not_matcher": matches(".*'(h2|http/1.1)'.*", ALPN)})
     return {"and_matcher": {"predicate": conditions}} if len(conditions) > 1 else conditions[0]
 
 
-def _is_down(host: str, application: Address) -> Json:
+def error_file(scope: str) -> str:
+    """Return the name of the file that a sidecar's probe touches in Envoy's directory if it fails with an error."""
+    return f"{scope}probe-error"
+
+
+def _is_down(own: Own, host: str, application: Address) -> Json:
     family, rest = _socket_address(host, application.port, application.path)
     escaped = "".join(f"\\{byte}" for byte in struct.pack("=H", family) + rest)
-    script = f'local FAMILY = {family:d}\nlocal ADDRESS = "{escaped}"\n{_script()}'
+    file = "nil" if own.is_started_by_hand else f'"{error_file(own.scope)}"'
+    script = f'local FAMILY = {family:d}\nlocal ADDRESS = "{escaped}"\nlocal ERROR_FILE = {file}\n{_script()}'
     probe = extension("string_matcher.lua.v3.Lua", source_code={"inline_string": script})
     return {"single_predicate": {"input": PORT, "value_match": {"custom": probe}}}
 

@@ -15,6 +15,7 @@ also through an upgrade of the agent, so keys may be added but not changed.
     method, path, jwt, tries inbound HTTP: the request, its verified tokens, and the attempts to forward it
     callee, from, to         outbound: the URI of the upstream's certificate, and the addresses of the dialed socket
     host                     with `CloseStaleConnections`: the dialed host name; terminating gateways add from and to
+    from, to                 inbound TCP: the addresses of the dialed socket, which is reset with the accepted one
 """
 
 from __future__ import annotations
@@ -131,6 +132,8 @@ def _reporting(
     fields = {"chain": chain.encode()} | _COMMON | (_INBOUND if destination else _OUTBOUND)
     if destination and is_http and not any(map(_may_rewrite, _applying(extensions, direction))):
         fields |= _REQUEST
+    if not is_http and not own.keeps_earlier_listeners:
+        fields |= _DIALED
     if found := switchover.of_filter_chain(own, traffic, listener["name"], config["stat_prefix"], is_http):
         compiled.switchovers[chain_id] = found
         fields |= _DIALED | {"host": "%UPSTREAM_HOST_NAME_WITHOUT_PORT%"}

@@ -21,7 +21,7 @@ from rostra.agent.xds.shapes import (
     some,
 )
 from rostra.agent.xds.traffic import Inbound
-from rostra.agent.xds.upstreams import clusters, routes
+from rostra.agent.xds.upstreams import routes
 from rostra.mesh.fields import Json
 from rostra.wire.values.durations import MILLISECOND
 
@@ -54,11 +54,11 @@ def secured(compiled: Compiled, inbound: Inbound, roots: tuple[str, ...]) -> Jso
     return tls.from_callers(own.mesh.get("TLS", {}).get("Incoming", {}), inbound.protocol, shown, callers)
 
 
-def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> list[Json]:
+def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json, attempts: Json | None = None) -> list[Json]:
     """Return the network filters that enforce intentions on a service's inbound traffic and forward it.
 
     `name` is the stat prefix and the name of the route configuration. `action` is a route action with a `cluster`.
-    If it has a `retry_policy`, TCP connections are retried too.
+    `attempts` has the fields with which a TCP proxy dials more than once.
     """
     compiled.destinations[compiled.own.stat(name)] = inbound.service
     most = inbound.config.get("max_inbound_connections")
@@ -75,9 +75,12 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json) -> li
         compiled.own.stat(name),
         action["cluster"],
         **_AFTER_HANDSHAKE,
-        **(clusters.CONNECT_ATTEMPTS if "retry_policy" in action else {}),
+        **attempts or {},
         **flows.of_connections(compiled.own, inbound.service),
     )
+    if not compiled.own.keeps_earlier_listeners:
+        # Stop reading until the application is connected. Envoy would drop what it has read if it met a reset.
+        relay["typed_config"]["max_early_data_bytes"] = 0
     intentions = open_connections.discovered(compiled, name, rbac.of_connections(compiled.own, inbound))
     compiled.sources[EXTENSIONS, intentions["name"]] = f"service-intentions/{inbound.service}"
     return [intentions, *limited, relay]

@@ -14,8 +14,7 @@ from ipaddress import ip_network
 from rostra.agent.xds import defaults, shapes
 from rostra.agent.xds.chain_matchers import SERVER_NAME, SOURCE, by_pattern, use
 from rostra.agent.xds.shapes import Compiled, extension, some
-from rostra.agent.xds.upstreams import clusters, remote
-from rostra.connect_proxy.gateway.connection import ATTEMPTS_MAX
+from rostra.agent.xds.upstreams import attempts, clusters, remote
 from rostra.connect_proxy.gateway.liveness import KEEPALIVE
 from rostra.connect_proxy.gateway.snapshot import SERVICES, SITE, GatewaySnapshot
 from rostra.connect_proxy.snapshot import PORT_SUFFIX, Address, Endpoint
@@ -24,6 +23,8 @@ from rostra.wire.conventions.link_routing import LINK_REQUEST_NAME, LINK_SUFFIX
 from rostra.wire.values.durations import MILLISECOND
 
 _SERVERS = "servers"
+#: For an Envoy that keeps the listeners of 0.6.0.
+_EARLIER_ATTEMPTS: Json = {"max_connect_attempts": 4}
 
 #: Pairs of a server name, or of a site's trust domain, and a cluster.
 _Chains = tuple[tuple[str, str], ...]
@@ -52,9 +53,10 @@ def parts(gateway: GatewaySnapshot) -> Iterator[tuple[str, Callable[..., object]
 
 
 def _add_cluster(compiled: Compiled, name: str, endpoints: tuple[Endpoint, ...], timeout_ms: int) -> None:
-    settings: Json = {"connect_timeout": shapes.duration(timeout_ms * MILLISECOND), "lb_policy": "ROUND_ROBIN"}
-    settings |= remote.KEEPALIVE | defaults.unlimited()
-    clusters.add_cluster(compiled, name, (endpoints,), settings | _ejection())
+    plan = attempts.of_gateway(compiled.own)
+    settings = plan.of_cluster(timeout_ms * MILLISECOND, is_default=False) | {"lb_policy": "ROUND_ROBIN"}
+    settings |= remote.KEEPALIVE | defaults.unlimited() | defaults.application_pool("tcp", {})
+    clusters.add_cluster(compiled, name, (endpoints,), settings | _ejection(), plan, ejects=True)
 
 
 def _add_servers(compiled: Compiled, servers: tuple[Endpoint, ...], timeout_ms: int) -> None:
@@ -78,7 +80,9 @@ def _add_listeners(
 ) -> None:
     def chain(name: str, cluster: str) -> Json:
         stat = compiled.own.stat("mesh_gateway_" + cluster.partition("~")[0])
-        relay = shapes.tcp_proxy(stat, compiled.own.scope + cluster, max_connect_attempts=ATTEMPTS_MAX)
+        is_earlier = compiled.own.keeps_earlier_listeners
+        fields = _EARLIER_ATTEMPTS if is_earlier else attempts.of_gateway(compiled.own).of_filter()
+        relay = shapes.tcp_proxy(stat, compiled.own.scope + cluster, **fields)
         return {"name": name, "filters": [relay]}
 
     of_links = by_pattern(rf".+{re.escape(LINK_SUFFIX)}|{re.escape(LINK_REQUEST_NAME)}", _SERVERS)

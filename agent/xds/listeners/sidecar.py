@@ -13,7 +13,7 @@ from rostra.agent.xds.listeners import destinations, inbound
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Compiled, duration, extension
 from rostra.agent.xds.traffic import Inbound, Outbound
-from rostra.agent.xds.upstreams import clusters, routes
+from rostra.agent.xds.upstreams import attempts, clusters, routes
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, PORT_SUFFIX, Address, Endpoint, NamedPort
 from rostra.mesh import virtual
 from rostra.mesh.entries import GLOBAL
@@ -36,8 +36,9 @@ def add_public(
 ) -> None:
     config = own.config
     secured = inbound.secured(compiled, own, roots)
-    timeout = duration((config.get("local_connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
-    settings = {"connect_timeout": timeout} | defaults.application_pool(own.protocol, config) | defaults.unlimited()
+    timeout_ns = (config.get("local_connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND
+    settings: Json = {"connect_timeout": duration(timeout_ns)}
+    settings |= defaults.application_pool(own.protocol, config) | defaults.unlimited()
     known = len(compiled.problems)
     cluster = _add_local(compiled, "local_app", local, settings)
     if not config.keys() & {"envoy_local_cluster_json", "envoy_public_listener_json"}:
@@ -47,7 +48,13 @@ def add_public(
     for hatch in config.get("envoy_public_listener_json", ()):
         _add_guarded(compiled, hatch, secured, rbac.of_connections(compiled.own, own))
         return
-    chains = [secured | {"filters": inbound.filters(compiled, own, "public_listener", {"cluster": cluster})}]
+    action: Json = {"cluster": cluster}
+    repeats = None
+    if local.path and "envoy_local_cluster_json" not in config and not compiled.own.keeps_earlier_listeners:
+        # The kernel refuses a non-blocking `connect` while the socket's accept queue is full.
+        action["retry_policy"] = attempts.retries_to_socket(timeout_ns)
+        repeats = attempts.to_socket(timeout_ns)
+    chains = [secured | {"filters": inbound.filters(compiled, own, "public_listener", action, repeats)}]
     for named in ports:
         name = named.server_name.partition(".")[0]
         action = {"cluster": _add_local(compiled, f"local_app_{name}", Address(local.host, named.port), settings)}
@@ -141,6 +148,7 @@ def add_redirected(compiled: Compiled, at: Address, upstreams: tuple[Outbound, .
     chains += [to(virtual.NETWORK, virtual.PREFIX_BITS), to("127.0.0.0", 8), to("::1", 128)]
     if "MeshDestinationsOnly" not in compiled.own.mesh.get("TransparentProxy", {}):
         settings = {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"} | defaults.unlimited()
+        settings |= defaults.application_pool("tcp", {})
         cluster = compiled.add(CLUSTERS, "original-destination", settings)
         chains.append({"filters": [shapes.tcp_proxy(compiled.own.stat("upstream.original-destination"), cluster)]})
     dialed = {one.dialed: one for one in upstreams if one.dialed}

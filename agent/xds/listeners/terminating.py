@@ -10,7 +10,7 @@ from rostra.agent.xds.listeners import inbound, outside_urls
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.shapes import SECRETS, Compiled, some
 from rostra.agent.xds.traffic import Inbound, Linked
-from rostra.agent.xds.upstreams import clusters, remote, routes
+from rostra.agent.xds.upstreams import attempts, clusters, remote, routes
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
 from rostra.mesh.fields import Json
 from rostra.mesh.server_names import external_name
@@ -60,9 +60,12 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
     resolver = linked.inbound.entry("service-resolver")
     tls.add_leaf(compiled, service, linked.leaf)
     secured = inbound.secured(compiled, linked.inbound, roots)
-    timeout = shapes.duration((own.config.get("connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND)
-    settings = {"connect_timeout": timeout} | defaults.application_pool(linked.inbound.protocol, own.config)
-    settings |= defaults.unlimited()
+    timeout_ns = (own.config.get("connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND
+    settings: Json = {"connect_timeout": shapes.duration(timeout_ns)}
+    settings |= defaults.application_pool(linked.inbound.protocol, own.config) | defaults.unlimited()
+    plan = attempts.of_gateway(compiled.own) if linked.inbound.protocol == "tcp" else None
+    if plan:
+        settings |= plan.of_cluster(timeout_ns, is_default="connect_timeout_ms" not in own.config)
     ejects_all = any(map(clusters.can_strand, linked.endpoints.values()))
     settings |= clusters.balancing(resolver.get("LoadBalancer", {}), {}, linked.inbound.protocol, ejects_all=ejects_all)
     settings |= remote.KEEPALIVE
@@ -77,8 +80,9 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
         target = ".".join(filter(None, (subset, service, "default")))
         datacenter = compiled.own.datacenter
         sni = f"{target}.{datacenter}.internal.{compiled.own.trust_domain}"
-        to = action | {"cluster": clusters.add_cluster(compiled, sni, priorities, settings)}
-        filters = inbound.filters(compiled, linked.inbound, f"upstream.{target}.default.{datacenter}", to)
+        to = action | {"cluster": clusters.add_cluster(compiled, sni, priorities, settings, plan)}
+        stat = f"upstream.{target}.default.{datacenter}"
+        filters = inbound.filters(compiled, linked.inbound, stat, to, plan.of_filter() if plan else None)
         if linked.inbound.protocol != "tcp":
             outside_urls.rewrite(compiled, linked, to["cluster"], filters[-1]["typed_config"])
         names = [sni, *(external_name(service, subset, peer, compiled.own.trust_domain) for peer in peers)]

@@ -7,15 +7,29 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
+from itertools import groupby
 
 from rostra.acl.identity import ServiceIdentity
 from rostra.agent.xds import defaults, tls
 from rostra.agent.xds.observability import flows
-from rostra.agent.xds.shapes import BY_ADS, CLUSTERS, ENDPOINTS, Compiled, address, duration, extension, some
-from rostra.agent.xds.traffic import DirectEndpoint, Outbound, Priorities
-from rostra.agent.xds.upstreams import remote
+from rostra.agent.xds.shapes import (
+    BY_ADS,
+    CLUSTERS,
+    ENDPOINTS,
+    Alternatives,
+    Compiled,
+    address,
+    duration,
+    extension,
+    some,
+)
+from rostra.agent.xds.traffic import DirectEndpoint, Outbound, Priorities, Route
+from rostra.agent.xds.upstreams import attempts, remote
+from rostra.agent.xds.upstreams.alternatives import with_alternatives
+from rostra.connect_proxy.attempts import ATTEMPTS_EACH_MAX
 from rostra.connect_proxy.hot_restart import DRAIN_S
 from rostra.connect_proxy.snapshot import Endpoint
+from rostra.mesh.chain import CONNECT_TIMEOUT_NS
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.routing import ring_sizes
 from rostra.mesh.server_names import internal_name
@@ -32,15 +46,19 @@ _POOLED_AT_FIRST_S = 1
 #: The default choice count of least-request balancing. With Envoy's 2, one of three instances that hangs would still
 #: get every ninth request; with 10 it gets one in 59,000.
 CHOICES = 10
-#: A TCP proxy's retry cannot exclude an instance, and a dead one has the fewest connections. With two choices, an
-#: attempt finds the other of two instances at least once in four times, even if ejection does not tell them apart.
-#: So all attempts fail for one connection in 100 million. Half as many would lose one in 10,000.
-CONNECT_ATTEMPTS: Json = {
-    "max_connect_attempts": 64,
-    "backoff_options": {"base_interval": "0.002s", "max_interval": "0.020s"},
+#: For a TCP cluster with more endpoints than one attempt tries: the next attempt avoids the list that has failed. The
+#: last endpoint is never ejected, so this causes no failover.
+_BRIEF_EJECTION = {
+    "consecutive_5xx": 1,
+    "max_ejection_percent": 50,
+    "enforcing_success_rate": 0,
+    "interval": "2s",
+    "base_ejection_time": "2s",
+    "max_ejection_time": "10s",
 }
 #: Makes Envoy use the next priority or target only when the current one has no healthy endpoint.
 _UNTIL_THE_LAST = {"overprovisioning_factor": 100_000}
+_HASHING = ("RING_HASH", "MAGLEV")
 _EJECTION = {
     "max_failures": "consecutive_5xx",
     "consecutive_5xx": "consecutive_5xx",
@@ -85,7 +103,8 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
         if len(outbound.chain["Targets"]) == 1:
             return compiled.add(CLUSTERS, hatch.get("name", name), hatch | _to_target(compiled, targets[0]))
         compiled.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets")
-    settings: Json = {"connect_timeout": duration(parse_duration(node["Resolver"]["ConnectTimeout"]))}
+    timeout_ns = parse_duration(node["Resolver"]["ConnectTimeout"])
+    settings: Json = {"connect_timeout": duration(timeout_ns)}
     settings |= defaults.breakers(outbound.config.get("limits", {})) | flows.of_target(compiled.own, targets[0])
     each = settings | defaults.pool(outbound.chain["Protocol"], _reuse(outbound))
     ejects_all = len(targets) > 1 or can_strand(outbound.endpoints.get(targets[0]["ID"], ()))
@@ -93,15 +112,15 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
     each |= remote.KEEPALIVE
     if len(targets) > 1:  # prefer the next target to a failing instance
         each["common_lb_config"] = {"healthy_panic_threshold": {}, "update_merge_window": "0s"}
-    members = [
-        add_cluster(
-            compiled,
-            f"failover-target~{i}~{name}" if len(targets) > 1 else name,
-            outbound.endpoints.get(target["ID"], ()),
-            each | _to_target(compiled, target) | (_last_one_stays() if _is_last(outbound, targets[i:]) else {}),
-        )
-        for i, target in enumerate(targets)
-    ]
+    plan = None if outbound.is_http else attempts.of_upstream(compiled.own, outbound, node)
+    members = []
+    for i, target in enumerate(targets):
+        member = f"failover-target~{i}~{name}" if len(targets) > 1 else name
+        priorities = outbound.endpoints.get(target["ID"], ())
+        own = each | _to_target(compiled, target) | (_last_one_stays() if _is_last(outbound, targets[i:]) else {})
+        if plan:
+            own |= plan.of_cluster(timeout_ns, is_default=timeout_ns == CONNECT_TIMEOUT_NS) | _policy(plan, node)
+        members.append(add_cluster(compiled, member, priorities, own, plan, ejects=_has_check(outbound)))
     for member, service in zip(members, (target["Service"] for target in targets)):
         compiled.sources[CLUSTERS, member] = f"service-resolver/{service}, service-defaults/{service} and the upstream"
         compiled.sources[ENDPOINTS, member] = f"the instances of {service} in the catalog"
@@ -131,17 +150,29 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
     breakers = defaults.breakers(
         limits, defaults.RETRIES_MIN if "retry_budget_percent" in limits else remote.RETRIES_MIN
     )
+    plan = None if outbound.is_http else attempts.of_upstream(compiled.own, outbound, node)
+    has_alternatives = plan is not None and plan.addresses > 1
+    is_default = parse_duration(node["Resolver"]["ConnectTimeout"]) == CONNECT_TIMEOUT_NS
+    check = outbound.config.get("passive_health_check", {})
+    groups = _by_target(node["SiteRoutes"]) if has_alternatives else [[one] for one in node["SiteRoutes"]]
     members = []
-    for route in node["SiteRoutes"]:
+    for ways in groups:
+        route = ways[0]
         each: Json = {"connect_timeout": duration(route.connect_timeout_ns)} | breakers
         each |= defaults.pool(protocol, _reuse(outbound), remote.pings(route))
         each |= balancing(node.get("LoadBalancer", {}), outbound.config, protocol) | remote.keepalive(route, protocol)
-        each["outlier_detection"] |= remote.ejection(route, outbound.config.get("passive_health_check", {}))
-        each |= flows.of_target(compiled.own, route.target, route.site) | tls.to_mesh(
-            compiled.own, route.server_name, route.identity
+        each["outlier_detection"] |= remote.ejection(route, check, has_alternatives=has_alternatives)
+        each |= flows.of_target(compiled.own, route.target, route.site)
+        each |= tls.to_mesh(compiled.own, ways[-1].server_name, route.identity)  # instances accept a gateway's name too
+        if plan:
+            each |= plan.of_cluster(ways[-1].connect_timeout_ns, is_default=is_default) | _policy(plan, node)
+        member = f"failover-target~{mark}~{route.id}" if len(groups) > 1 else name
+        priorities = outbound.endpoints.get(route.id, ())
+        gateways = [one for way in ways[1:] for group in outbound.endpoints.get(way.id, ()) for one in group]
+        ejects = plan != attempts.TO_ONE_SITE or _has_check(outbound)
+        members.append(
+            add_cluster(compiled, member, priorities, each, plan, ejects=ejects, via=route.via, gateways=gateways)
         )
-        member = f"failover-target~{mark}~{route.id}" if len(node["SiteRoutes"]) > 1 else name
-        members.append(add_cluster(compiled, member, outbound.endpoints.get(route.id, ()), each))
     if len(members) == 1:
         return members[0]
     whole = {"cluster_type": extension("clusters.aggregate.v3.ClusterConfig", clusters=members)}
@@ -151,20 +182,62 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
     )
 
 
-def add_cluster(compiled: Compiled, name: str, priorities: Priorities, settings: Json) -> str:
-    """Add a cluster and return its name. It uses EDS unless an endpoint is a host name: see `host_names.py`."""
+def _by_target(routes: Sequence[Route]) -> list[list[Route]]:
+    """Group each direct route with the route through gateways that is its fallback."""
+    return [list(ways) for _, ways in groupby(routes, key=lambda route: (route.name, route.identity))]
+
+
+def _has_check(outbound: Outbound) -> bool:
+    return "passive_health_check" in outbound.config
+
+
+def _policy(plan: attempts.Plan, node: Json) -> Json:
+    """Return the default policy for repeated attempts. With least-request, they would prefer the stopped instance."""
+    return some(lb_policy=plan == attempts.UNTIL_EJECTED and "LoadBalancer" not in node and "ROUND_ROBIN")
+
+
+def add_cluster(
+    compiled: Compiled,
+    name: str,
+    priorities: Priorities,
+    settings: Json,
+    plan: attempts.Plan | None = None,
+    *,
+    ejects: bool = False,
+    via: str = "",
+    gateways: Sequence[Endpoint] = (),
+) -> str:
+    """Add a cluster and return its name. It uses EDS unless an endpoint is a host name: see `host_names.py`.
+
+    If the `plan` of a TCP cluster has alternatives, they replace the outlier detection in `settings`, unless `ejects`
+    is set. With `via`, the endpoints are mesh gateways. Otherwise, `gateways` may be another way to them.
+    """
     targets = Targets(compiled.own.targets)
-    kept = [[one for one in priority if may_dial(compiled, targets, one.address)] for priority in priorities]
+    kept = [[one for one in group if may_dial(compiled, targets, one.address)] for group in (*priorities, gateways)]
     endpoints = assignment(filter(None, kept))
     hosts = {one.address for priority in kept for one in priority}
-    if all(map(is_address, hosts)):
-        compiled.add(ENDPOINTS, name, endpoints)
+    has_only_addresses = all(map(is_address, hosts))
+    rule = None
+    if plan and plan.addresses > 1:
+        # Callers that hash must agree on the alternatives, too.
+        seed = "" if settings["lb_policy"] in _HASHING else f"{compiled.own.node} {compiled.own.service}"
+        are_gateways = bool(via) and plan == attempts.TO_ONE_SITE
+        addresses = ATTEMPTS_EACH_MAX if are_gateways else plan.addresses
+        rule = Alternatives(addresses, seed, are_gateways, bool(kept[-1]) and any(kept[:-1]))
+        if not ejects:
+            settings = {key: value for key, value in settings.items() if key != "outlier_detection"}
+            is_covered = has_only_addresses and sum(map(len, kept[:-1])) <= addresses
+            settings |= some(outlier_detection=not is_covered and _BRIEF_EJECTION)
+    if has_only_addresses:
+        compiled.add(ENDPOINTS, name, with_alternatives(endpoints, rule) if rule else endpoints)
         found: Json = {"type": "EDS", "eds_cluster_config": {"eds_config": BY_ADS}}
     else:
         found = {"type": "STRICT_DNS", "load_assignment": endpoints | {"cluster_name": name}}
         found |= {"dns_lookup_family": "V4_PREFERRED"}
         if all(is_address(host) or host == names.LOCALHOST for host in hosts):
-            found = with_addresses(found, {host: fixed_addresses(targets, host) for host in hosts})
+            found = with_addresses(found, {host: fixed_addresses(targets, host) for host in hosts}, rule)
+        elif rule:
+            compiled.alternatives[compiled.own.scope + name] = rule
     return compiled.add(CLUSTERS, name, found | {"alt_stat_name": compiled.own.stat(name)} | settings)
 
 
@@ -184,7 +257,7 @@ def host_of(member: Json) -> str:
     return str(member["endpoint"]["address"]["socket_address"]["address"])
 
 
-def with_addresses(cluster: Json, addresses: Mapping[str, Sequence[str]]) -> Json:
+def with_addresses(cluster: Json, addresses: Mapping[str, Sequence[str]], rule: Alternatives | None = None) -> Json:
     """Return a STRICT_DNS cluster as a static one, given the addresses of all its hosts.
 
     Each IPv4 address of a name becomes an endpoint, which falls back to one of its IPv6 addresses ("Happy Eyeballs").
@@ -207,7 +280,8 @@ def with_addresses(cluster: Json, addresses: Mapping[str, Sequence[str]]) -> Jso
         for group in given["endpoints"]
     ]
     kept = {key: value for key, value in cluster.items() if key != "dns_lookup_family"}
-    return kept | {"type": "STATIC", "load_assignment": given | {"endpoints": groups}}
+    resolved = given | {"endpoints": groups}
+    return kept | {"type": "STATIC", "load_assignment": with_alternatives(resolved, rule) if rule else resolved}
 
 
 def add_socket_cluster(compiled: Compiled, name: str, path: str, settings: Json) -> str:

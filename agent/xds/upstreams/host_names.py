@@ -56,7 +56,7 @@ class HostNames:
                 compiled.notes.append(f"{host} cannot be resolved ({problem}), so {effect}")
         for key, cluster in named.items():
             if all(host in allowed for host in _hosts(cluster)):
-                compiled.resources[key] = clusters.with_addresses(cluster, allowed)
+                compiled.resources[key] = clusters.with_addresses(cluster, allowed, compiled.alternatives.get(key[1]))
         self._save(answers)
         return answers
 

@@ -17,11 +17,6 @@ from rostra.wire.values.durations import SECOND
 NUM_RETRIES = 8
 #: The minimum retry concurrency, for the requests that waited for a site that has vanished.
 RETRIES_MIN = 1024
-#: For a TCP proxy. The backoff gives an ejection the time to reach the worker threads.
-CONNECT_ATTEMPTS: Json = {
-    "max_connect_attempts": 12,
-    "backoff_options": {"base_interval": "0.020s", "max_interval": "0.100s"},
-}
 #: Closes an idle connection to a silent host after 25 s. `envoy/supervision/dead_peers.py` closes a busy one.
 KEEPALIVE: Json = {
     "upstream_connection_options": {
@@ -33,14 +28,14 @@ KEEPALIVE: Json = {
 _UNACKNOWLEDGED_MS = {True: 30_000, False: 10_000}
 
 
-def ejection(route: Route, given: Json) -> Json:
+def ejection(route: Route, given: Json, *, has_alternatives: bool = False) -> Json:
     """Return the outlier detection of a route, except for what the upstream's `PassiveHealthCheck` has `given`.
 
     Failures to connect eject sooner than error responses do, and all hosts of a route may be ejected.
     """
     found: Json = {
         "split_external_local_origin_errors": True,
-        "consecutive_local_origin_failure": given.get("max_failures") or (1 if route.site else 2),
+        "consecutive_local_origin_failure": given.get("max_failures") or (1 if route.site or has_alternatives else 2),
         "enforcing_consecutive_local_origin_failure": given.get("enforcing_consecutive_5xx", 100),
     }
     usual: Json = {"max_ejection_percent": 100} | (

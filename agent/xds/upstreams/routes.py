@@ -27,8 +27,8 @@ from rostra.agent.xds.shapes import (
     typed,
 )
 from rostra.agent.xds.traffic import Outbound
-from rostra.agent.xds.upstreams import remote
-from rostra.agent.xds.upstreams.clusters import CHOICES, CONNECT_ATTEMPTS, add_resolver, can_strand, healthy
+from rostra.agent.xds.upstreams import attempts, remote
+from rostra.agent.xds.upstreams.clusters import CHOICES, add_resolver, can_strand, healthy
 from rostra.mesh.fields import Cursor, Decoder, Json
 from rostra.mesh.kinds.parts import REQUEST_TIMEOUT_NS, RETRIES
 from rostra.mesh.kinds.routing import ROUTE, http_match
@@ -248,7 +248,7 @@ def of_connections(compiled: Compiled, outbound: Outbound) -> Json:
     return shapes.tcp_proxy(
         stat_of(compiled, outbound),
         cluster,
-        **(remote.CONNECT_ATTEMPTS if "SiteRoutes" in outbound.chain["Nodes"][start] else CONNECT_ATTEMPTS),
+        **attempts.of_upstream(compiled.own, outbound, outbound.chain["Nodes"][start]).of_filter(),
         hash_policy=hashed,
         # Any change of the filter drains its open connections. This one is harmless while no new one can be made.
         max_downstream_connection_duration="IsBlocked" in outbound.chain and "31536000s",

@@ -25,7 +25,8 @@ def _run(call: Call) -> None:
         return say(tabbed_json(call.client.get(of_envoy("config", proxy["ID"]))))
     try:
         if call["bootstrap"]:
-            return say(as_json(_bootstrap(call, proxy), 2, ensure_ascii=True))
+            start = _bootstrap(call, proxy, features_of(call["envoy-binary"] or ""))
+            return say(as_json(start, 2, ensure_ascii=True))
         program = call["envoy-binary"] or find_envoy()
         start = _bootstrap(call, proxy, features_of(program))
         if why := altered(program) if program and call["ignore-envoy-compatibility"] else unusable(program):
@@ -114,7 +115,7 @@ def _host_port(text: str) -> Json:
     return {"Address": found[1], "Port": int(found[2])}
 
 
-def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...] = ()) -> object:
+def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...]) -> object:
     from rostra.agent.xds.bootstrap import Start, bootstrap
     from rostra.mesh.gateways import API, INGRESS
     from rostra.mesh.proxy_config import PROXY, usable

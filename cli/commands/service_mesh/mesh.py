@@ -601,7 +601,7 @@ def _through_listener(check: _Check, upstream: Json, chain: Json, service: str, 
         request = request._replace(attempts=min(request.attempts, instances or request.attempts))
     connections = None if target else _envoy_connections(check, chain)
     result = send(name, at, request, service)
-    # Envoy makes more attempts than the test waits for.
+    # Envoy can try for longer than the test waits, with a short timeout or the listeners of an earlier release.
     if result.status == OK and connections is not None and connections == _envoy_connections(check, chain):
         why = f"the connection through {at} stayed open, but Envoy has not reached any instance"
         result = Result(FAIL, name, why, f"run `rostra mesh check {service}` on a host of that service")

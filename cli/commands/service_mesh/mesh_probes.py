@@ -25,14 +25,13 @@ from rostra.cli.api import Json
 from rostra.cli.commands.service_mesh import mesh_http2, mesh_responses
 from rostra.cli.diagnosis import FAIL, OK, SKIP, Result
 from rostra.cli.output import progress
+from rostra.connect_proxy.attempts import ATTEMPTS_MAX, deadline_s
 from rostra.runtime.clients.client_tls import client_context, describe
 from rostra.wire.values.address import host_port
 
 RESPONSE_S = 20.0
 #: The longest wait for a silent TCP connection.
 SILENCE_S = 30.0
-#: How many connection attempts the test of a TCP connection waits for. The built-in proxy makes no more.
-ATTEMPTS_MAX = 4
 #: The agent leaves requests with this User-Agent out of its statistics on trace propagation.
 _USER_AGENT = "rostra-mesh-check"
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1", "localhost": "127.0.0.1"}
@@ -63,8 +62,9 @@ class Listener(NamedTuple):
 class Request(NamedTuple):
     """A test request: a GET or a gRPC call of `path`, or an idle TCP connection if `path` is empty.
 
-    The TCP test passes if the connection stays open for `attempts` times `connect_timeout_s`. `is_chosen` means that
-    the user gave the path. A refused request then counts as a failure, rather than as a reason to try another path.
+    The TCP test passes if the connection stays open for `attempts` times `connect_timeout_s`, or until the proxy's
+    deadline. `is_chosen` means that the user gave the path. A refused request then counts as a failure, rather than as
+    a reason to try another path.
     """
 
     path: str = ""
@@ -252,7 +252,7 @@ def _hold_open(name: str, connection: socket.socket, at: Listener, request: Requ
 
     A proxy accepts the connection before it dials the upstream, and closes it if all dial attempts fail.
     """
-    gives_up_s = request.attempts * request.connect_timeout_s
+    gives_up_s = min(request.attempts * request.connect_timeout_s, deadline_s(request.connect_timeout_s))
     wait_s = min(gives_up_s + 1, SILENCE_S)
     deadline = time.monotonic() + wait_s
     if request.is_relayed:

@@ -113,7 +113,7 @@ def test_application_sees_nothing_of_denied_and_unauthenticated_callers(agent, e
 
 @pytest.mark.long
 def test_mesh_check_fails_while_envoy_is_still_trying_to_connect(agent):
-    write(agent, entry("service-resolver", "hung", ConnectTimeout="500ms"))
+    write(agent, entry("service-resolver", "hung", ConnectTimeout="100ms"))
     with socket.create_server((agent.host, 0)) as deaf, closing(App(agent.host, "live")) as app:
         native = {"Name": "hung", "Address": agent.host, "Port": deaf.getsockname()[1], "Connect": {"Native": True}}
         agent.api.done("/v1/agent/service/register", native)

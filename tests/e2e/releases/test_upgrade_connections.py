@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import signal
 import socket
 import sys
@@ -9,6 +11,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.xds.program import find_envoy
 from tests.support.mesh_entries import entry
 from tests.support.processes import EchoServer, eventually, free_port, new_host
@@ -52,9 +55,10 @@ def register_services(agent, stack):
     return http, tcp
 
 
-def test_upgrade_closes_no_connection_and_fails_no_request(processes):
+def start_release(processes, version):
+    """Start the proxies' unit and an agent of a release. Return both, and a function that upgrades the agent."""
     directory = processes.directory
-    old = release("0.4.0", directory)
+    old = release(version, directory)
     # The unit starts proxies with the `python` beside its program, which an upgrade replaces.
     (directory / "pyvenv.cfg").touch()
     (directory / "bin").mkdir()
@@ -74,6 +78,54 @@ def test_upgrade_closes_no_connection_and_fails_no_request(processes):
     eventually("the unit runs", (data / "proxies.lock").exists)
     agent = processes.agent("s1", "-server", "-bootstrap-expect=1", ONE_THREAD, data_dir=data, host=host, env=old)
     eventually("the server is ready", agent.is_registered, 15)
+
+    def upgrade():
+        install(processes.env)
+        agent.process.stop()
+        processes.restart(agent)
+
+    return unit, agent, upgrade
+
+
+def test_upgrade_replaces_no_tcp_listener_until_envoy_is_reloaded(processes):
+    unit, agent, upgrade = start_release(processes, "0.6.0")
+
+    def proxies():
+        found = [one for one in agent.api.get("/v1/agent/connect/proxies").json() if "envoy" in one["Engines"]]
+        assert all(one["Envoy"] and one["Envoy"]["Current"] for one in found)
+        return found
+
+    def filter_chains():
+        directories = sorted({agent.data_dir / "envoy" / one["Envoy"]["Name"] for one in proxies()})
+        dumps = [asyncio.run(ask_admin(one, "config_dump", resource="dynamic_listeners")) for one in directories]
+        listeners = [one for dump in dumps for one in json.loads(dump)["configs"] if "active_state" in one]
+        return {one["name"]: one["active_state"]["listener"]["filter_chains"] for one in listeners}
+
+    def earlier_envoys():
+        return [one for one in proxies() if any("before 0.7.0" in note for note in one["Notes"])]
+
+    with ExitStack() as stack:
+        _, tcp = register_services(agent, stack)
+        eventually("TCP is served", lambda: all(heard(at) == b"db" for at in tcp), 10)
+        connections = [stack.enter_context(socket.create_connection(at, 60)) for at in tcp]
+        assert [one.recv(2) for one in connections] == [b"db"] * 3
+        before = eventually("Envoy is configured", filter_chains)
+
+        upgrade()
+
+        eventually("the agent serves the Envoys", lambda: proxies() and earlier_envoys() == proxies(), 20, 0.2)
+        assert eventually("Envoy is configured", filter_chains) == before
+        unit.send(signal.SIGHUP)
+        eventually("the Envoys are replaced", lambda: unit.log.count("Envoy has taken over") >= 3, 20)
+        eventually("the note is gone", lambda: not earlier_envoys(), 10, 0.2)
+        assert [heard(at) for at in tcp] == [b"db"] * 3
+        for connection in connections:
+            connection.sendall(b"x")
+            assert connection.recv(1) == b"x"
+
+
+def test_upgrade_closes_no_connection_and_fails_no_request(processes):
+    unit, agent, upgrade = start_release(processes, "0.4.0")
     with ExitStack() as stack:
         http, tcp = register_services(agent, stack)
         for at in http:
@@ -85,9 +137,7 @@ def test_upgrade_closes_no_connection_and_fails_no_request(processes):
         assert [one.recv(2) for one in connections] == [b"db"] * 3
         results = [stack.enter_context(calling(at, 0.05, "POST")) for at in http]
 
-        install(processes.env)
-        agent.process.stop()
-        processes.restart(agent)
+        upgrade()
         # Only the new listeners let this method reach the application.
         eventually(
             "the listeners are replaced",

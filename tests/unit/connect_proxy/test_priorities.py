@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from rostra.connect_proxy.outbound import ATTEMPTS_MAX, REPEATS_MAX, Outbound, OutboundPolicy
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rostra.connect_proxy.outbound import FIRST_ROUTE_ATTEMPTS, Outbound, OutboundPolicy
 from rostra.connect_proxy.snapshot import Endpoint, Priority, Upstream
 
 
@@ -49,11 +53,41 @@ def test_connection_fails_over_at_once_and_traffic_returns_after_the_backoff() -
 
 def test_many_dead_instances_leave_attempts_for_the_next_site() -> None:
     outbound = Outbound(upstream(priority("dc1", *"abcdefgh"), priority("dc2", "z")), "dc1.consul", Random(1).random)
-    assert dial(outbound, 0, "z")[ATTEMPTS_MAX:] == ["z"]
+    assert dial(outbound, 0, "z")[FIRST_ROUTE_ATTEMPTS:] == ["z"]
+
+
+@given(
+    st.lists(st.tuples(st.integers(0, 12), st.sampled_from((0, 2, 4, 8))), min_size=1, max_size=6),
+    st.sampled_from(("timeout", "refused", "hung_up", "refused_by_peer")),
+)
+def test_failing_connection_uses_its_attempts_and_no_more(sites, reason) -> None:
+    priorities = [
+        replace(priority(f"dc{i}", *(f"{i}-{n}" for n in range(hosts))), gateway_attempts=gateway_attempts)
+        for i, (hosts, gateway_attempts) in enumerate(sites)
+    ]
+    outbound = Outbound(upstream(*priorities), "dc1.consul", Random(1).random)
+    policy = OutboundPolicy(outbound, lambda: 0, lambda *_: None)
+    dialed = Counter[str]()
+
+    while (target := policy.target()) is not None:
+        dialed[target.host] += 1
+        policy.failed(reason)
+
+    assert dialed.total() <= 8
+    assert outbound.connections == 0
+    for i, (hosts, gateway_attempts) in enumerate(sites):
+        counts = [dialed[f"{i}-{n}"] for n in range(hosts)]
+        if gateway_attempts and reason == "hung_up":
+            allowed = gateway_attempts if hosts else 0
+        else:
+            allowed = min(hosts, 2) if gateway_attempts and reason == "refused_by_peer" else hosts
+            assert set(counts) <= {0, 1}
+        assert sum(counts) <= allowed
+        assert sum(counts) == allowed or dialed.total() == 8
 
 
 def test_shared_gateway_is_dialed_with_each_site_s_server_name_and_identity() -> None:
-    sites = priority("dc2", "gateway"), priority("dc3", "gateway")
+    sites = [replace(priority(site, "gateway"), gateway_attempts=2) for site in ("dc2", "dc3")]
     policy = OutboundPolicy(Outbound(upstream(*sites), "dc1.consul", Random(1).random), lambda: 0, lambda *_: None)
     for site, other in (sites, sites[::-1]):
         target = policy.target()
@@ -64,9 +98,8 @@ def test_shared_gateway_is_dialed_with_each_site_s_server_name_and_identity() ->
         wrong: Any = SimpleNamespace(uri=other.identity)
         assert policy.admit(own) is None
         assert policy.admit(wrong) == ("wrong_identity",)
-        for _ in range(REPEATS_MAX):  # the gateway may choose another instance
-            policy.failed("hung_up")
-            assert policy.target() == target
+        policy.failed("hung_up")
+        assert policy.target() == target, "the gateway may choose another instance"
         policy.failed("hung_up")
 
 
