@@ -366,7 +366,7 @@ PASSIVE_HEALTH = Subfield(
             "MaxFailures",
             COUNT,
             "Consecutive failures that eject an instance. With targets at other sites, Envoy's default for failed "
-            "connections is 1 there, and 2 locally.",
+            "connections is 1 there, and 2 locally for HTTP.",
             default=5,
         ),
         _percentage(

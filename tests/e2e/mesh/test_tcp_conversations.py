@@ -54,7 +54,7 @@ class Case(NamedTuple):
         return is_receiver and self.direct.data.startswith(self.proxied.data) and lost <= self.conversation.last.size
 
 
-#: Every permitted difference, with its reason. docs/reference/applications.md has the same list for users.
+#: Every permitted difference, with its reason. docs/reference/tcp.md has the same list for users.
 PERMITTED: dict[str, Callable[[Case], bool]] = {
     "Envoy cannot deliver bytes and then reset, so it ends in order": lambda case: (
         case.has_envoy and case.only_reset_became_eof

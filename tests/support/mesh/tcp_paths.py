@@ -149,7 +149,7 @@ class TcpPaths(ExitStack):
         return listener
 
     def open(self, path: str, applications: Sequence[Any], *, resolver: Any = None, **upstream: Any) -> Way:
-        """Register a service with these addresses of its applications, and a caller. `upstream` adds to its upstream."""
+        """Register a service with applications at these addresses, and a caller. `upstream` adds to its upstream."""
         caller, *between, destination = path.split()
         service = f"service-{next(self._numbers)}"
         site = self._peer(between[0]) if between else self.home
