@@ -92,8 +92,8 @@ def test_stopped_service_gets_two_attempts_per_instance_and_eight_in_all(paths, 
         ("envoy envoy", BY_SOURCE, 600),
         long("envoy envoy", None, 40_000),
         long("envoy envoy", BY_SOURCE, 40_000),
-        long("builtin builtin", None, 40_000),
-        long("builtin builtin", BY_SOURCE, 40_000),
+        long("builtin builtin", None, 4000),
+        long("builtin builtin", BY_SOURCE, 4000),
         long("builtin terminating", None, 4000),
         long("envoy site envoy", None, 4000),
         long("envoy fallback envoy", None, 4000),
@@ -174,6 +174,26 @@ def test_only_a_health_check_causes_a_failover_within_a_site(paths, greeters, en
 
     paths.fail_check(primary.address)
     wait_for(way, standby)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ENGINES)
+def test_connections_go_to_another_site_only_once_all_local_instances_have_stopped(paths, greeters, engine):
+    first, second, remote = greeters(3)
+    far = paths.open(f"{engine} site builtin", [remote.address])
+    failover = {"Failover": {"*": {"Targets": [{"Peer": far.site.name, "Service": far.service}]}}}
+    way = paths.open(f"{engine} builtin", [first.address, second.address], resolver=failover)
+    wait_for(far, remote)
+    wait_for(way, first, second)
+
+    for stopped, running in [(first, second), (second, first)] * 3:
+        stopped.close()
+        assert set(greetings(way, 40, at_once=8)) <= {running.name, *[remote.name] * (engine == "builtin")}
+        stopped.start()
+    first.close()
+    second.close()
+
+    assert greetings(way, 40, at_once=8) == {remote.name: 40}
 
 
 @pytest.mark.parametrize("engine", ENGINES)
