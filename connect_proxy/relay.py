@@ -510,7 +510,11 @@ class Link:
         if not count:
             self._handshake_failed(TlsError("hung_up", "the peer closed the connection during the handshake"))
             return
+        is_abandoned = self._secure_at_end and not (self.has_spoken or self.policy.dials_first)
         self.has_spoken = True
+        if is_abandoned and self._proxy.loop.slow_steps:  # another instance was faster, and other handshakes wait
+            self._handshake_failed(TlsError("hung_up", "the peer closed the connection during the handshake"))
+            return
         self._tls.feed(scratch[:count])
         try:
             is_done = self._tls.handshake()

@@ -57,6 +57,9 @@ from rostra.wire.values.address import unmapped
 ACCEPTS_PER_TURN: Final = 16
 #: Maximum unfinished handshakes on the public port. Beyond it, the oldest is evicted.
 HANDSHAKES_MAX: Final = 1024
+#: While this many handshake steps wait for the CPU, the public port accepts nothing. A burst from Envoy, which does not
+#: pace its handshakes, then waits in the kernel's queue instead of evicting its own first connections.
+WAITING_STEPS_MAX: Final = 128
 #: Budget for the chunk growth of all links together: OpenSSL's buffers grow with the chunks and never shrink.
 GROWN_BYTES_MAX: Final = 16 << 20
 _BACKLOG: Final = 4096
@@ -829,6 +832,8 @@ class Listener:
         for _ in range(ACCEPTS_PER_TURN):
             listener = self._socket
             if listener is None:
+                return
+            if self.key[0] == "public" and self._proxy.loop.slow_steps >= WAITING_STEPS_MAX:
                 return
             try:
                 sock, peer = listener.accept()

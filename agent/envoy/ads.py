@@ -353,6 +353,7 @@ def _feed_of(
             unknown_keys_log=f"../{name}.unknown_keys" if name in envoys.reporting_keys else "",
             allows_resets=weak_feed.allows_resets,
             keeps_earlier_listeners=weak_feed.keeps_earlier_listeners,
+            connections_max=weak_feed.connections_max,
         )
 
     def predecessor() -> Feed | None:

@@ -93,6 +93,7 @@ class Setting(NamedTuple):
     unknown_keys_log: str = ""
     allows_resets: bool = False
     keeps_earlier_listeners: bool = False
+    connections_max: int = 0
 
 
 class View(NamedTuple):
@@ -275,6 +276,7 @@ class EnvoyProxy(FollowedProxy):
             unknown_keys_log=self.setting.unknown_keys_log,
             allows_resets=self.setting.allows_resets,
             keeps_earlier_listeners=self.setting.keeps_earlier_listeners,
+            connections_max=self.setting.connections_max,
             is_started_by_hand=self.setting.is_whole,
             replaces_forwarded=self._owner.replaces_forwarded,
             may_run_scripts=self.setting.takes_hatches and self._owner.takes_hatches,

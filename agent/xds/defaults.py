@@ -83,6 +83,9 @@ _HTTP1: Json = {
 _NOT_WEBSOCKET = r"(?i)\C{0,8}|\C{10,}|" + "|".join(rf"\C{{{i}}}[^{char}]\C*" for i, char in enumerate("websocket"))
 
 _CONNECTIONS_MAX = 50_000
+#: The connections that a listener accepts in one turn of Envoy's event loop. If it took a whole burst at once, all
+#: handshakes would be slow, and each would start further ones at other instances.
+ACCEPTS_PER_TURN = 32
 #: For listeners, logs, the admin API and the connection to the agent.
 _RESERVED_FILES = 256
 #: The share of its heap at which Envoy refuses new work. The rest is for work in progress.
@@ -209,6 +212,19 @@ def connections_max(files_max: int) -> int:
     if not files_max:
         return _CONNECTIONS_MAX
     return max(1, min(_CONNECTIONS_MAX, (files_max - _RESERVED_FILES) // 2))
+
+
+def with_connecting_limit(settings: Json, connections_max: int, addresses: int) -> Json:
+    """Limit the connections that a TCP cluster makes at once, if each can take a socket for each of its `addresses`.
+
+    Envoy crashes without a free descriptor. So if descriptors limit its connections, a cluster's further sockets may
+    take a quarter of them. `connections_max` is 0 if unknown. The operator's own limit stays.
+    """
+    (thresholds,) = settings["circuit_breakers"]["thresholds"]
+    if addresses < 2 or not 0 < connections_max < _CONNECTIONS_MAX or thresholds["max_pending_requests"] != UNLIMITED:
+        return settings
+    limited = thresholds | {"max_pending_requests": max(1, connections_max // (2 * (addresses - 1)))}
+    return settings | {"circuit_breakers": {"thresholds": [limited]}}
 
 
 def heap_bytes(limit_bytes: int, threads: int) -> int:

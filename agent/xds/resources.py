@@ -54,6 +54,7 @@ class Compiler:
             keeps_earlier_listeners=traffic.keeps_earlier_listeners,
             is_started_by_hand=traffic.is_started_by_hand,
             node=s.node,
+            connections_max=traffic.connections_max,
         )
         if traffic.connections_log:
             own = own._replace(connections_log=traffic.connections_log, proxy_id=s.proxy_id)

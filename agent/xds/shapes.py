@@ -87,6 +87,8 @@ class Own(NamedTuple):
     keeps_earlier_listeners: bool = False
     is_started_by_hand: bool = False
     node: str = ""
+    #: How many connections the Envoy accepts, or 0 if that is unknown.
+    connections_max: int = 0
 
     def upstream_stat(self, target: str, site: str) -> str:
         """Return the stat prefix of a filter chain that leads to `[SUBSET.]SERVICE`."""
@@ -187,6 +189,8 @@ class Compiled:
         self.addresses.add((at.path, 0) if at.path else (where["socket_address"]["address"], at.port))
         # With reuse_port, each worker has its own socket, and any two Envoys could share a port unnoticed.
         body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
+        if not self.own.keeps_earlier_listeners:
+            body["max_connections_to_accept_per_socket_event"] = defaults.ACCEPTS_PER_TURN
         return self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
 
     def movable(self, at: Address) -> Json:

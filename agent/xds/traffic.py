@@ -195,5 +195,6 @@ class Traffic(NamedTuple):
     allows_resets: bool = False  # see `Own`
     keeps_earlier_listeners: bool = False  # see `Own`
     is_started_by_hand: bool = False
+    connections_max: int = 0  # see `Own`
     refuses_inbound: bool = False  # see `ListenerPlan`
     released: frozenset[tuple[str, int]] = frozenset()  # see `ListenerPlan`

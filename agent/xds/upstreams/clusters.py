@@ -224,6 +224,8 @@ def add_cluster(
         are_gateways = bool(via) and plan == attempts.TO_ONE_SITE
         addresses = ATTEMPTS_EACH_MAX if are_gateways else plan.addresses
         rule = Alternatives(addresses, seed, are_gateways, bool(kept[-1]) and any(kept[:-1]))
+        listed = min(addresses, sum(map(len, kept))) if has_only_addresses and not are_gateways else addresses
+        settings = defaults.with_connecting_limit(settings, compiled.own.connections_max, listed)
         if not ejects:
             settings = {key: value for key, value in settings.items() if key != "outlier_detection"}
             is_covered = has_only_addresses and sum(map(len, kept[:-1])) <= addresses

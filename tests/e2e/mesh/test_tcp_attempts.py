@@ -1,5 +1,6 @@
 """How both proxies set up a TCP connection: which instances they try, how often, and for how long."""
 
+import resource
 import select
 import socket
 import threading
@@ -314,3 +315,30 @@ def test_operator_resets_the_client_and_the_server_in_envoy(paths):
 
         assert end_of(server) == "reset"
         assert end_of(client) == "reset"
+
+
+@pytest.mark.long
+@pytest.mark.alone
+@pytest.mark.parametrize("path", ["envoy envoy", "envoy builtin"])
+def test_burst_loses_no_connection(paths, path):
+    listeners = [paths.listener(path, backlog=4096) for _ in range(2)]
+    way = paths.open(path, [one.getsockname() for one in listeners])
+
+    def greet(listener):
+        with suppress(OSError):
+            while True:
+                with listener.accept()[0] as connection, suppress(ConnectionError):
+                    connection.sendall(b"x")
+
+    for listener in listeners:
+        threading.Thread(target=greet, args=(listener,), daemon=True).start()
+    eventually("it is served", lambda: greeting(way), 30, 0.1)
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+
+    with ExitStack() as stack:
+        clients = [stack.enter_context(way.connect()) for _ in range(3000)]
+
+        assert Counter(client.recv(1) for client in clients) == {b"x": 3000}
+    for listener in listeners:
+        listener.shutdown(socket.SHUT_RDWR)

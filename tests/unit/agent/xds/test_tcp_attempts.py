@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rostra.agent.proxycfg.sites import Sites
-from rostra.agent.xds import protos
+from rostra.agent.xds import defaults, protos
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, LISTENERS
 from rostra.agent.xds.traffic import Inbound, Outbound, Traffic
@@ -152,3 +152,19 @@ def test_resolved_host_names_get_alternatives():
 
     lists = lists_in(resolved["load_assignment"]).values()
     assert [sorted(one) for one in lists] == [["10.0.0.1", "10.0.0.2", "10.0.0.9"]] * 3
+
+
+@given(st.sampled_from(list(RESOLVERS)), st.integers(1, 12), st.sampled_from((1024, 65_536, 524_288)))
+def test_attempts_at_other_instances_leave_descriptors_free(kind, count, files):
+    connections_max = defaults.connections_max(files)
+
+    compiled = compile_upstream(kind, instances([[1] * count]), connections_max=connections_max)
+
+    for assignment in bodies(compiled, ENDPOINTS):
+        further_sockets = max(map(len, lists_in(assignment).values())) - 1
+        (limits,) = compiled.resources[CLUSTERS, assignment["cluster_name"]]["circuit_breakers"]["thresholds"]
+        if files == 524_288 or not further_sockets:
+            assert limits["max_pending_requests"] == defaults.UNLIMITED
+            assert connections_max * (2 + further_sockets) < files
+        else:
+            assert limits["max_pending_requests"] * further_sockets <= files / 4
