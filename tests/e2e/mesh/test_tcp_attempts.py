@@ -104,6 +104,8 @@ def test_stopped_service_gets_two_attempts_per_instance_and_eight_in_all(paths, 
 )
 def test_rolling_restarts_lose_no_new_connection(paths, greeters, path, resolver, count):
     apps = greeters(2)
+    if paths.has_other_envoy:
+        count = min(count, 4000)  # the full number takes minutes
     way = paths.open(path, [app.address for app in apps], resolver=resolver)
     for stopped, running in (apps, apps[::-1]):
         stopped.close()

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from rostra.agent.xds.program import VERSIONS, find_envoy
+from rostra.runtime.network.listeners import tcp_listeners
 from tests.support import gateway_sites
 from tests.support.mesh_entries import entry
 from tests.support.processes import REPO, ROSTRA, Agent, Processes, eventually, free_port
@@ -126,7 +127,8 @@ class TcpPaths(ExitStack):
     def __init__(self, processes: Processes, envoy: str = "") -> None:
         super().__init__()
         self.processes = processes
-        self._environment = {"ROSTRA_ENVOY": envoy} if envoy and envoy != find_envoy() else {}
+        self.has_other_envoy = envoy not in ("", find_envoy())
+        self._environment = {"ROSTRA_ENVOY": envoy} if self.has_other_envoy else {}
         self._sockets = Path(self.enter_context(tempfile.TemporaryDirectory()))
         self._sockets.chmod(0o777)  # Envoy has another user
         self._numbers = count()
@@ -183,7 +185,7 @@ class TcpPaths(ExitStack):
             self._register(site, ID=name, Name=service, **fields)
             self._instances[address] = site, name
         for at in sidecars:  # a caller would otherwise avoid them for a while
-            eventually("the sidecar listens", partial(connect_to, at), 30, 0.05).close()
+            eventually("the sidecar listens", partial(_listens, *at), 30, 0.05)
         self.sidecars |= dict(zip(applications, sidecars))
 
     def fail_check(self, application: Any) -> None:
@@ -249,6 +251,11 @@ class TcpPaths(ExitStack):
     def _register(self, agent: Agent, **fields: Any) -> None:
         agent.api.done(_REGISTER, {"Address": agent.host, **fields})
         self._registered.append((agent, fields.get("ID", fields["Name"])))
+
+
+def _listens(host: str, port: int) -> bool:
+    """Do not connect to find out, because the oldest Envoy would dial its application."""
+    return (socket.inet_aton(host), port) in {(address, number) for address, number, _ in tcp_listeners()}
 
 
 _REGISTER = "/v1/agent/service/register"
