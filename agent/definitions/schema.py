@@ -70,7 +70,7 @@ CHECK = Table(
         types.DURATION,
         interval="time between runs, at least 1s; a critical network check is retried sooner until it first succeeds",
         timeout="timeout of one run; default 10s, or 30s for a script or Docker check",
-        deregister_critical_service_after="deregister the service after being critical this long; at least 1m",
+        deregister_critical_service_after="deregister the service if the check keeps failing this long; at least 1m",
     ),
     fields(
         types.WHOLE,

@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from rostra.agent.checks.check import CRITICAL, PASSING, WARNING, Result
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.registration.last_run import Gap
 from rostra.server.state.engine.rows import CheckRow, read_row
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.caching.cache import Results
     from rostra.agent.cluster.interface import Key
+
+#: The outputs by which the catalog shows that a check of another node has no result yet.
+_NO_RESULT = (Gap.ABSENCE.value, Gap.REBOOT.value)
 
 
 def alias_result(node: str, service_id: str, checks: Iterable[CheckRow], *, service_exists: bool) -> Result:
@@ -41,8 +46,11 @@ def alias_result(node: str, service_id: str, checks: Iterable[CheckRow], *, serv
     return Result(status, output)
 
 
-def follow(spec: CheckSpec, results: Results, observe: Callable[[Result], None]) -> Callable[[], None]:
-    """Watch a service on another node and report its health to `observe`. Return a function that stops the watches."""
+def follow(spec: CheckSpec, results: Results, observe: Callable[[Result, bool], None]) -> Callable[[], None]:
+    """Watch a service on another node, and return a function that stops the watches.
+
+    `observe` gets the service's health, and whether it has failed: a check without a result has not.
+    """
     from rostra.server.state.discovery.catalog import NodeServices
     from rostra.server.state.discovery.health import NodeChecks
 
@@ -64,7 +72,9 @@ def follow(spec: CheckSpec, results: Results, observe: Callable[[Result], None])
         if services.is_ready and checks.is_ready:
             rows = [read_row(CheckRow, checks.rows[key]) for key in sorted(mirrored)]
             exists = ("s", spec.alias_service) in services.rows
-            observe(alias_result(spec.alias_node, spec.alias_service, rows, service_exists=exists))
+            mirror = partial(alias_result, spec.alias_node, spec.alias_service, service_exists=exists)
+            with_results = [row for row in rows if not row.output.endswith(_NO_RESULT)]
+            observe(mirror(rows), mirror(with_results).status == CRITICAL)
 
     removers = (services.on_change(refresh), checks.on_change(checks_changed))
     asyncio.get_running_loop().call_soon(refresh)

@@ -1,12 +1,14 @@
 """Run this node's checks, and apply their results: thresholds, flap damping, aliases and TTL expiry.
 
-A check keeps its status across re-registration and restarts, but not reboots (`last_run.py`). A change of output alone
-is announced at most once per `check_update_interval_s`.
+A check keeps its status across re-registration and restarts. Only a TTL check keeps it across reboots (`last_run.py`).
+A check without a result is critical, but has not *failed*: only a failure leads to deregistration. A change of output
+alone is announced at most once per `check_update_interval_s`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,6 +27,7 @@ from rostra.agent.registration.bounds import check_bytes
 from rostra.agent.registration.changes import ChangeFeed
 from rostra.agent.registration.held_changes import HeldChanges
 from rostra.agent.registration.inventory import Inventory
+from rostra.agent.registration.last_run import Gap
 from rostra.agent.registration.local_files import STATES
 from rostra.agent.registration.recovery import Recovery
 from rostra.agent.registration.registered import LocalCheck, LocalService
@@ -121,12 +124,18 @@ class CheckRunner:
         else:
             kept = None
         is_outdated = before is None and self._store.gap.outdates(spec.type)
+        has_failed = before.critical_since is not None if before else bool(kept and kept.get("has_failed"))
         initial = spec.status if from_file else CRITICAL  # a registration's status is as old as the registration
         is_reset = is_outdated and is_worse(initial, row.status)
         if is_reset:
             row = row._replace(status=initial, output=self._store.gap.value)
         check = LocalCheck(row, spec, spec.token, from_file, Thresholds.of(spec), Flaps(row.status))
         check.is_unconfirmed = (is_outdated or bool(before and before.is_unconfirmed)) and row.status == CRITICAL
+        if kept is not None and self._store.gap is Gap.REBOOT:
+            has_expired = kept.get("expires_at", math.inf) <= self._settings.wall()
+            check.is_unconfirmed |= has_expired or row.status == CRITICAL
+        if has_failed and not is_outdated:
+            check.critical_since = time.monotonic()
         with suppress(BadRequest):  # one that an earlier release stored may exceed today's limit
             check.size_bytes = check_bytes(self._settings.node, spec)
         self.add(check)
@@ -134,8 +143,7 @@ class CheckRunner:
             check.flaps = before.flaps
             check.row = row._replace(definition=before.row.definition)
             if before.row.definition:  # flap damping continues, unless the new definition disables it
-                self._set(check, check.flaps.status, row.output)
-        check.critical_since = time.monotonic() if check.flaps.status == CRITICAL else None
+                self._set(check, check.flaps.status, row.output, has_failed)
         self._start_check(check, spec, None if is_reset else kept)
         has_moved = before is not None and (before.row.type, before.row.service_id) != (spec.type, spec.service_id)
         if has_moved or is_state_lost or is_reset:
@@ -215,9 +223,13 @@ class CheckRunner:
         if target is None or check.spec is None:
             return
         watched = [*self._inventory.checks_of(""), *(self._inventory.checks_of(target) if target else ())]
-        rows = [other.row for other in watched if other is not check]
-        result = alias_result(self._settings.node, target, rows, service_exists=target in self._inventory.services)
-        self._observe(check, _capped(result, check.spec))
+        others = [other for other in watched if other is not check]
+        mirror = partial(alias_result, self._settings.node, target, service_exists=target in self._inventory.services)
+        result = mirror([other.row for other in others])
+        has_failed = result.status == CRITICAL
+        if has_failed:
+            has_failed = mirror([other.row for other in others if not other.lacks_result]).status == CRITICAL
+        self._observe_alias(check, result, has_failed)
 
     def _start_check(self, check: LocalCheck, spec: CheckSpec, kept: Json | None) -> None:
         kind = kinds.of(spec)
@@ -229,9 +241,7 @@ class CheckRunner:
             check.stop = check.ttl.stop
         elif kind.probe is None:
             if spec.alias_node and spec.alias_node != self._settings.node and self._settings.results is not None:
-                check.stop = follow(
-                    spec, self._settings.results, lambda result: self._observe(check, _capped(result, spec))
-                )
+                check.stop = follow(spec, self._settings.results, partial(self._observe_alias, check))
         else:
             owner = self._inventory.services.get(spec.service_id)
             # A sidecar's process starts with the agent, so keep the stored status until it has had time to listen.
@@ -257,18 +267,25 @@ class CheckRunner:
     def _observe(self, check: LocalCheck, result: Result) -> None:
         if result.status != PASSING:
             self._settings.recovery.note_failure(check)
-        # An alias gets a result only when its target changes, so it might never reach a threshold.
-        status = result.status if check.row.type == "alias" else check.thresholds.observe(result.status)
+        status = check.thresholds.observe(result.status)
         if status is not None:
-            self._set(check, status, result.output)
+            self._set(check, status, result.output, status == CRITICAL)
+
+    def _observe_alias(self, check: LocalCheck, result: Result, has_failed: bool) -> None:
+        """Apply a result without thresholds, because an alias gets one only when its target changes."""
+        assert check.spec is not None
+        if result.status != PASSING:
+            self._settings.recovery.note_failure(check)
+        self._set(check, result.status, cap_reported(result.output, check.spec.output_bytes_max), has_failed)
 
     def _expire(self, check: LocalCheck) -> None:
-        self._set(check, CRITICAL, expired_output(check.row.output))
+        self._set(check, CRITICAL, expired_output(check.row.output), True)
         self.keep_state(check)
 
-    def _set(self, check: LocalCheck, status: str, output: str) -> None:
-        """Apply a result; only this method changes a check's status. A change of output alone may be announced
-        later.
+    def _set(self, check: LocalCheck, status: str, output: str, has_failed: bool) -> None:
+        """Apply a result; only this method changes a check's status. A change of output alone may be announced later.
+
+        `has_failed` is true for a critical result, unless an alias only mirrors checks that have no result yet.
         """
         if self._inventory.checks.get(check.row.id) is not check:
             return  # the check was removed while its probe was running
@@ -280,6 +297,9 @@ class CheckRunner:
         row = check.row
         loop = asyncio.get_running_loop()
         previous_result = check.flaps.status
+        is_new_outcome = has_failed is (check.critical_since is None)
+        if is_new_outcome:
+            check.critical_since = time.monotonic() if has_failed else None
         check.row = check.after(status, shown, loop.time(), may_hold=not self._settings.disable_flap_damping)
         if status != previous_result and check.row.definition and check.row.status == row.status:
             self.held_changes.add(row.id, previous_result, status, shown)
@@ -288,7 +308,10 @@ class CheckRunner:
             check.end_timers()
         # the status is held; apply this result when the hold expires, unless a newer one arrives
         if check.row.definition:
-            check.hold_timer = loop.call_at(check.flaps.held_until, self._set, check, status, output)
+            check.hold_timer = loop.call_at(check.flaps.held_until, self._set, check, status, output, has_failed)
+        if is_new_outcome and not has_changed:  # such as the first failure of a check that began as critical
+            self.keep_state(check)
+            self.refresh_aliases(row.service_id)
         if check.row is row:
             return
         if has_changed:
@@ -333,7 +356,3 @@ class CheckRunner:
         if check.spec is not None and self._inventory.checks.get(check.row.id) is check:
             state = check.to_keep(self._settings.wall())
             self._store.save_soon(check.row.id, state, fails_closed=state["status"] != PASSING)
-
-
-def _capped(result: Result, spec: CheckSpec) -> Result:
-    return Result(result.status, cap_reported(result.output, spec.output_bytes_max))

@@ -31,7 +31,7 @@ class Gap(Enum):
 
     def outdates(self, check_type: str) -> bool:
         """Return whether a stored status is void. That of a TTL check expires by itself."""
-        return self is Gap.REBOOT or (self is Gap.ABSENCE and check_type != "ttl")
+        return self is not Gap.RESTART and check_type != "ttl"
 
 
 def read_gap(directory: Path) -> Gap:

@@ -746,7 +746,7 @@ class LocalAgent:
             await self.reap_critical()
 
     async def reap_critical(self) -> None:
-        """Deregister the services that have been critical for longer than `deregister_critical_service_after`."""
+        """Deregister the services whose check has been failing for longer than `deregister_critical_service_after`."""
         now = time.monotonic()
         for check in list(self.checks.values()):
             spec = check.spec

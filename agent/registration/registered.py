@@ -41,7 +41,8 @@ class LocalCheck(Struct, eq=False):
     from_file: int = 0
     thresholds: Thresholds = field(default_factory=Thresholds)
     flaps: Flaps = field(default_factory=Flaps)
-    critical_since: float | None = None  # monotonic; follows the results, not the status that flap damping holds
+    #: Since when it fails (monotonic). It follows the results, not the initial status or the one that damping holds.
+    critical_since: float | None = None
     failed_at: float = field(default_factory=time.monotonic)  # of its last result other than passing, or its creation
     is_unconfirmed: bool = False  # its stored status was outdated, and it has not passed since
     changes: int = 0  # how often the result's status has changed
@@ -68,6 +69,11 @@ class LocalCheck(Struct, eq=False):
         """Return whether flap damping applies. An alias needs none, because the checks that it mirrors are damped."""
         return self.spec is not None and not self.spec.disable_flap_damping and self.spec.type != ALIAS.name
 
+    @property
+    def lacks_result(self) -> bool:
+        """True if the check is critical only because it has no result yet."""
+        return self.spec is not None and self.flaps.status == CRITICAL and self.critical_since is None
+
     def after(self, status: str, output: str, now: float, *, may_hold: bool = True) -> CheckRow:
         """Record a check result, and return the check's new catalog row.
 
@@ -78,7 +84,6 @@ class LocalCheck(Struct, eq=False):
         self.is_unconfirmed &= status == CRITICAL
         if status != flaps.status:
             self.changes += 1
-            self.critical_since = time.monotonic() if status == CRITICAL else None
         worst = flaps.observe(status, now)
         if not (may_hold and self.is_damped):
             flaps.release()  # otherwise, enabling damping would bring back an earlier failure
@@ -116,6 +121,8 @@ class LocalCheck(Struct, eq=False):
         }
         if self.ttl is not None and row.status != CRITICAL:
             kept["expires_at"] = wall + self.ttl.ttl_s
+        if self.critical_since is not None:
+            kept["has_failed"] = True
         return kept
 
 

@@ -259,6 +259,7 @@ async def test_a_service_that_is_critical_for_too_long_is_deregistered(monkeypat
     async with agent() as local:
         check = {"TTL": "1h", "DeregisterCriticalServiceAfter": "1s"}
         await local.register_service({"Name": "web", "Check": check})
+        await local.set_ttl_status("service:web", "critical")
         await local.reap_critical()
         assert "web" in local.services  # the least time is a minute
         since = local.checks["service:web"].critical_since
