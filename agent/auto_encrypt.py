@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -17,8 +18,10 @@ from rostra.acl.identity import AgentIdentity
 from rostra.agent.config import Config
 from rostra.runtime.clocks.wall_clock import WallClock
 from rostra.runtime.concurrency.backoff import Backoff
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
+from rostra.runtime.storage.background_writer import BackgroundWriter
 from rostra.runtime.storage.damaged_files import read_expendable
 from rostra.runtime.storage.files import write_durably
 from rostra.runtime.tls.contexts import create_csr
@@ -57,6 +60,7 @@ class AutoEncrypt:
         self._config = config
         self._wall = wall
         self._path = Path(config.data_dir) / FILE_NAME
+        self._writer = BackgroundWriter(self._path)
         self._current: _Issued | None = None
         self._renewal: Renewal[_Issued] = Renewal()
         self.on_change: list[Callable[[], None]] = []
@@ -103,7 +107,7 @@ class AutoEncrypt:
         """Obtain, save and return a new certificate. Raises RostraError, also if the certificate is not valid now."""
         config = self._config
         uri = AgentIdentity(trust_domain, config.datacenter, config.node_name).uri
-        key_pem, csr_pem = await asyncio.to_thread(create_csr, uri)
+        key_pem, csr_pem = await in_essential_thread(create_csr, uri)
         names = [*config.auto_encrypt_dns_san, *config.auto_encrypt_ip_san]
         signed = await servers.call(SIGN_AGENT_LEAF, {"csr_pem": csr_pem, "names": names})
         issued = _Issued(f"{signed['cert_pem']}\n{key_pem}", validity_of(signed["cert_pem"]), signed["serial"], root_id)
@@ -125,7 +129,7 @@ class AutoEncrypt:
         log.info("serving a certificate from the mesh CA", serial=issued.serial)
         try:
             kept = json.dumps({"pem": self.pem, "expires_at": issued.validity.end_s})
-            await asyncio.to_thread(write_durably, self._path, kept.encode())
+            await self._writer.write(partial(write_durably, self._path, kept.encode()))
         except OSError as e:
             log.warn("cannot save the certificate for the next start", file=str(self._path), reason=e.strerror)
 

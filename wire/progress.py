@@ -15,6 +15,8 @@ from typing import Any
 from rostra.wire.rpc import Chunk, ServedStream, Stream, pack_rows
 
 PROGRESS_EVERY_S = 1.0
+#: For this long, a large write excuses a server that is not current. Agents and links then look for a better one.
+LARGE_WRITE_GRACE_S = 4.0
 #: After this long, only rows count as progress.
 PREPARE_S_MAX = 120.0
 #: The feature level from which a node accepts progress chunks before the status of a read of another datacenter.

@@ -20,6 +20,7 @@ from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.agent.checks.url import Url, joined, masked, parse
 from rostra.runtime.clients.client_tls import describe
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.network import names
 from rostra.runtime.network.targets import ANYWHERE, Targets
 from rostra.wire.http.response import Malformed, Response
@@ -96,7 +97,7 @@ async def _exchange(
 ) -> Response:
     """Send one request. Return the response, with as much of its body as arrived before the timeout."""
     secure = parts.scheme == "https"
-    context = await asyncio.to_thread(check_context, spec.tls_skip_verify) if secure else None
+    context = await in_essential_thread(check_context, spec.tls_skip_verify) if secure else None
     request = _request(spec, method, parts, first, location)
     unpacks = b"\r\nAccept-Encoding: gzip\r\n" in request
     exchange = Exchange(request, Response(spec.output_bytes_max, has_body=method != "HEAD", unpacks=unpacks))

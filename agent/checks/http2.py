@@ -20,6 +20,7 @@ from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.runtime.clients.client_tls import describe
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.network.targets import ANYWHERE, Targets
 from rostra.wire.http.http2_frames import Frames
 from rostra.wire.transport.scheduler import get_scheduler
@@ -101,7 +102,7 @@ async def _ask(
     The text that the callback returns becomes the output of a passing result. An error becomes a critical result.
     """
     if not _load_h2.cache_info().currsize:
-        await asyncio.to_thread(_load_h2)
+        await in_essential_thread(_load_h2)
     from h2.config import H2Configuration
     from h2.connection import H2Connection
     from h2.exceptions import ProtocolError
@@ -111,7 +112,7 @@ async def _ask(
         host, name = tcp.split_address(address)
         port = tcp.port_number(name) or 0
         async with asyncio.timeout(spec.timeout_s):
-            context = await asyncio.to_thread(check_context, spec.tls_skip_verify, "h2") if use_tls else None
+            context = await in_essential_thread(check_context, spec.tls_skip_verify, "h2") if use_tls else None
             reader, writer = await asyncio.open_connection(
                 sock=await dial(host, port, targets),
                 ssl=context,

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from rostra.agent.checks.check import CRITICAL, PASSING, WARNING, Result, cap_captured
 from rostra.agent.checks.spec import CheckSpec
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.network.targets import ANYWHERE, Targets
 from rostra.wire.values.durations import SECOND, format_duration
 
@@ -31,7 +32,7 @@ async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
     writer: asyncio.StreamWriter | None = None
     try:
         try:
-            process = await asyncio.to_thread(_start, spec, theirs)
+            process = await in_essential_thread(_start, spec, theirs)
         except (OSError, ValueError) as error:  # ValueError also covers invalid arguments, such as one with a NUL
             return Result(CRITICAL, f"cannot start a script: {error}")
         reader, writer = await asyncio.open_connection(sock=ours)
@@ -41,7 +42,7 @@ async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
         except TimeoutError:
             process.kill()
             answer = b""
-        await asyncio.to_thread(process.wait)
+        await in_essential_thread(process.wait)
     finally:
         ours.close() if writer is None else writer.transport.abort()
     return _result(answer, spec)

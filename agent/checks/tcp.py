@@ -15,6 +15,7 @@ from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.runtime.clients import client_tls
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.network import names
 from rostra.runtime.network.targets import ANYWHERE, Targets
@@ -66,7 +67,7 @@ async def _wait_for_close(sock: socket.socket) -> None:
 
 
 async def _handshake(spec: CheckSpec, host: str, port: int, targets: Targets) -> None:
-    context = await asyncio.to_thread(check_context, spec.tls_skip_verify)
+    context = await in_essential_thread(check_context, spec.tls_skip_verify)
     try:
         transport, _ = await asyncio.get_running_loop().create_connection(
             asyncio.Protocol,

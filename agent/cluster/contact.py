@@ -34,6 +34,8 @@ BETTER_S = 1.0
 #: A server is suspect if its state is this old, or a read has waited this long for it. The rest of HOLD_S is for the
 #: comparison with the others, the jitter of a large cluster, and the retry.
 CURRENT_S = 2.0
+#: How long a transfer that cannot be retried, such as a snapshot, keeps the agent at a suspect server.
+TRANSFER_GRACE_S = 2.0
 #: The start of `CUT_OFF`. A failover to another server takes less.
 CUT_OFF_S = 2.0
 #: A server that has known no leader for so long may be cut off from the others, so the agent tries another.

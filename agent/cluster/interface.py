@@ -162,7 +162,10 @@ class Servers(Protocol):
     def download(
         self, method: StreamMethod[Request, Reply], args: RequestOf[Request], *, caller: Caller = ANONYMOUS
     ) -> AsyncGenerator[bytes, None]:
-        """Stream bytes from a server. Raises Lost if the connection is lost; it is never retried."""
+        """Stream bytes from a server. Raises Lost if the connection is lost.
+
+        A read with arguments is retried until its first bytes arrive, unless it is meant for this host's server.
+        """
 
     async def upload(
         self,

@@ -43,6 +43,7 @@ from rostra.agent.xds.session import Session, Update
 from rostra.agent.xds.shapes import LISTENERS, ROUTES
 from rostra.agent.xds.upstreams import host_names
 from rostra.mesh.fields import Json
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.token_bucket import TokenBucket
 from rostra.runtime.observability import log as _log
 from rostra.runtime.observability.tracebacks import describe
@@ -221,7 +222,7 @@ async def _close_listeners(stream: Stream[Any, object], session: Session, is_del
                     session.receive(asked, clock())
                 if names := sorted(session.routes_asked() - closed)[: CLOSED_ROUTES_MAX - len(closed)]:
                     closed.update(names)
-                    session.want(await asyncio.to_thread(closed_routes, names), clock())
+                    session.want(await in_essential_thread(closed_routes, names), clock())
                 for update in list(session.updates(clock())):
                     await stream.send_message(protos.response(update, is_delta))
                 await get_scheduler().wait_turn()

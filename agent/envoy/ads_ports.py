@@ -15,6 +15,7 @@ from types import ModuleType
 from rostra.agent.envoy.admin import ADS_SOCKET, short_path
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.xds.program import user_ids
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.network import listeners
 from rostra.runtime.network.accept import until_readable
@@ -22,7 +23,7 @@ from rostra.runtime.network.accept import until_readable
 
 async def load_ads() -> ModuleType:
     """Import `ads.py` in a thread and return it. The import takes a few tenths of a second and 15 MB."""
-    return await asyncio.to_thread(importlib.import_module, "rostra.agent.envoy.ads")
+    return await in_essential_thread(importlib.import_module, "rostra.agent.envoy.ads")
 
 
 class AdsPorts:

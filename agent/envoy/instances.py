@@ -47,6 +47,7 @@ from rostra.agent.xds.program import SERVES_MESH, find_envoy, unusable
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, INGRESS
 from rostra.mesh.proxy_config import PAGE
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.metrics import Histogram, Metrics
@@ -231,7 +232,7 @@ class Envoys:
         """Wait until a proxy needs Envoy, then poll until a usable Envoy binary is installed."""
         await self.is_needed.wait()
         while True:
-            lack = await asyncio.to_thread(lambda: unusable(find_envoy()))
+            lack = await in_essential_thread(lambda: unusable(find_envoy()))
             self._is_tried = True
             if lack and self._is_running():
                 problem = f"the running Envoy keeps serving, but no new one can start: {lack}"

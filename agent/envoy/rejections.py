@@ -13,6 +13,7 @@ from rostra.agent.xds.fallback_search import Search
 from rostra.agent.xds.rejected_parts import RejectedPart
 from rostra.agent.xds.session import AGAIN_MAX_S, Encoded, Session, Update
 from rostra.agent.xds.shapes import ROUTES, Compiled, Key
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 
 #: The losses of a resource whose rejected parts are unknown.
 EVERYTHING = "everything"
@@ -144,7 +145,7 @@ class Rejections:
                 await send(update)
             return False
         search = progress.search
-        progress.trial = await asyncio.to_thread(search.next, rejection or "")
+        progress.trial = await in_essential_thread(search.next, rejection or "")
         progress.nonce = ""
         if progress.trial is None:
             progress.is_done = True

@@ -34,6 +34,7 @@ from rostra.agent.xds.session import Encoded, Session, Update
 from rostra.agent.xds.shapes import KINDS, LISTENERS, ROUTES, SECRETS, Compiled, Key
 from rostra.agent.xds.upstreams.host_names import Answers, HostNames, have_changed, unresolved
 from rostra.mesh.gateways import MESH, TERMINATING
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.server.state.mesh.authority import Holder
 
@@ -317,7 +318,7 @@ class Feed:
                 before = fed.compiled
                 async with self.compiling:
                     view = fed.followed.view
-                    compiled, changes = await asyncio.to_thread(fed.compile, view, drains, self.host_names)
+                    compiled, changes = await in_essential_thread(fed.compile, view, drains, self.host_names)
                 fed.files.follow({key: body for key, body in compiled.resources.items() if key not in fed.unfit})
                 changes |= await fed.files.changes()
                 fed.drains = drains
@@ -367,7 +368,7 @@ class Feed:
         before, self._closed_routes = self._closed_routes, names
         self._want(dict.fromkeys((ROUTES, name) for name in before - names), clock())
         if names - before:
-            self.session.want(await asyncio.to_thread(closed_routes, names - before), clock())
+            self.session.want(await in_essential_thread(closed_routes, names - before), clock())
 
     def _scope_of(self, proxy_id: str) -> str:
         """Return the prefix of a proxy's resource names in a shared Envoy, or "" if this Envoy is not shared.

@@ -12,6 +12,7 @@ import hashlib
 import json
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from rostra.acl.host_deny import DENIES_MAX, PART, REMEDY, HostDeny, parse_denies
@@ -21,6 +22,7 @@ from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
 from rostra.runtime.storage import damaged_files
+from rostra.runtime.storage.background_writer import NO_RESPONSE, BackgroundWriter
 from rostra.runtime.storage.data_directory import FORMAT, FORMAT_WITH_DENIES, check_format, write_format
 from rostra.runtime.storage.files import sync, write_durably
 from rostra.wire.conventions.refusals import REPORT_EVERY_S
@@ -43,12 +45,14 @@ class HostDenies:
         self.current: tuple[HostDeny, ...] = ()
         self._changed = changed
         self._path: Path | None = None
+        self._writer: BackgroundWriter  # `load` sets it
         self._writing = asyncio.Lock()
         self._is_unreported = asyncio.Event()
 
     async def load(self, directory: Path) -> None:
         """Read the stored denies, before anything is served. If they are lost, deny every caller."""
         path = self._path = directory / FILE_NAME
+        self._writer = BackgroundWriter(path)
         try:
             self._apply(await asyncio.to_thread(_read, path))
         except damaged_files.Damaged as damage:
@@ -62,23 +66,21 @@ class HostDenies:
     async def set(self, deny: HostDeny, is_wanted: bool) -> bool:
         """Add or remove a deny durably, and return whether that is a change. This must not be cancelled.
 
-        A new deny applies even if the write fails, and a removal only if it succeeds. Raises BadRequest or Conflict.
+        A new deny applies at once, even if the write fails or hangs. A removal applies only once it is stored. Raises
+        BadRequest or Conflict.
         """
+        is_change = is_wanted != (deny in self.current)
+        if is_wanted:
+            self._add(deny)
         async with self._writing:
-            before = self.current
-            denies = tuple(sorted({*before, deny} if is_wanted else {*before} - {deny}))
-            if len(denies) > DENIES_MAX:
-                raise BadRequest(f"this host has {DENIES_MAX} denies, which is the limit: remove one first")
             if is_wanted:
-                self._apply(denies)
-            elif denies == before:
-                return False
-            state = "applies now, but a restart of the agent may end it" if is_wanted else "still applies"
-            await self._store(denies, f"the deny {deny} {state}")
-            self._apply(denies)
-        if denies != before:
-            log.warn("host deny changed", deny=str(deny), action="added" if is_wanted else "removed")
-        return denies != before
+                self._add(deny)  # an earlier removal may have ended meanwhile
+                await self._store(self.current, f"the deny {deny} applies now, but a restart of the agent may end it")
+            elif deny in self.current:
+                await self._store(self._without(deny), f"the deny {deny} still applies")
+                self._apply(self._without(deny))
+                log.warn("host deny changed", deny=str(deny), action="removed")
+        return is_change
 
     async def report(self, servers: Servers) -> None:
         """Tell the leader about each change, and repeat that while there are denies. Runs until cancelled."""
@@ -93,15 +95,31 @@ class HostDenies:
                 except (NoLeader, Timeout):
                     pause_s = RETRY_S
 
+    def _add(self, deny: HostDeny) -> None:
+        denies = tuple(sorted({*self.current, deny}))
+        if len(denies) > DENIES_MAX:
+            raise BadRequest(f"this host has {DENIES_MAX} denies, which is the limit: remove one first")
+        if denies != self.current:
+            self._apply(denies)
+            log.warn("host deny changed", deny=str(deny), action="added")
+
+    def _without(self, deny: HostDeny) -> tuple[HostDeny, ...]:
+        return tuple(other for other in self.current if other != deny)
+
     async def _store(self, denies: tuple[HostDeny, ...], consequence: str) -> None:
         assert self._path is not None
         try:
-            await asyncio.to_thread(_write, self._path, denies)
+            is_stored = await self._writer.write(partial(_write, self._path, denies))
+            if not is_stored:  # a removal that is refused must not reach the file later
+                await self._writer.write(partial(_write, self._path, self.current), grace_s=0.0)
         except OSError as error:
             problem = f"cannot write {self._path} ({error.strerror}): {consequence}"
             remedy = "Fix the error, and repeat the command."
             conditions.report(_FILE_PART, problem, remedy, is_critical=True)
             raise Conflict(f"{problem}. {remedy}") from None
+        if not is_stored:
+            later = "The denies in force are stored as soon as it responds."
+            raise Conflict(f"cannot write {self._path} ({NO_RESPONSE}): {consequence}. {later}")
         conditions.clear(_FILE_PART)
 
     def _apply(self, denies: tuple[HostDeny, ...]) -> None:

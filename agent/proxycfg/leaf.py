@@ -35,6 +35,7 @@ from rostra.agent.cluster.interface import Servers
 from rostra.runtime.caches.eviction import EvictionQueue
 from rostra.runtime.clocks.wall_clock import WallClock
 from rostra.runtime.concurrency.backoff import Backoff
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import conditions
@@ -434,7 +435,7 @@ class Leaves:
 
         service, token = key
         uri = self._uri(service, roots)
-        key_pem, csr_pem = await asyncio.to_thread(create_csr, uri)
+        key_pem, csr_pem = await in_essential_thread(create_csr, uri)
         signed = await self.servers.call(SIGN_LEAF, {"csr_pem": csr_pem, "service": service}, caller=Caller(token))
         return Leaf(
             service=service,

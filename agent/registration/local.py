@@ -3,7 +3,8 @@
 The agent is the authority for its node, and `anti_entropy.py` makes the catalog match. Changes come from HTTP
 (`agent/api/agent/services.py`), configuration files and check results. A caller's change runs to completion even if the
 caller is cancelled, and changes to one service or check are serialized. A registration is on disk (`store.py`) before
-it is visible. A change that takes an instance out of service is visible first, and succeeds even if the disk is full.
+it is visible, unless the disk hangs for longer than a grace period. A change that takes an instance out of service is
+visible first, and succeeds even if the disk is full.
 `on_change` announces each change, and `check_runner.py` runs the checks.
 
 The cost of a change must not depend on the number of services and checks: use the indexes of `inventory.py`, never
@@ -198,7 +199,7 @@ class LocalAgent:
     @property
     def storage_error(self) -> str:
         """Why some changes are in effect but not stored yet, or ""."""
-        return self._store.error
+        return self._store.problem
 
     async def forget_replaced_checks(self) -> None:
         """Delete the stored checks that a configuration file or a stored service now defines."""

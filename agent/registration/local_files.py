@@ -7,6 +7,8 @@ the background without fsync. One worker thread does all disk work, in order. Wi
 Only `save` fails if the disk is full or read-only. Every other change is retried until it is stored. If such a change
 takes an instance out of service, its file is left empty meanwhile. An empty file needs no space, and the next start
 treats it like any damaged file: it fails closed.
+
+If the disk hangs, a caller waits only for a grace period. Its change then applies, and is stored later.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -30,7 +32,7 @@ from rostra.agent.registration.wal import WriteAheadLog, folder_name, remove_fil
 from rostra.mesh.fields import Json
 from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability import conditions
-from rostra.runtime.storage import damaged_files
+from rostra.runtime.storage import background_writer, damaged_files
 from rostra.wire.errors import Internal
 
 T = TypeVar("T")
@@ -38,6 +40,7 @@ T = TypeVar("T")
 CLOSE_S = 0.5
 RETRY_S = 2.0
 _PART = "local registrations"
+_OVERDUE_PART = "writes of local registrations"
 #: A directory of empty files. One is renamed if a full disk refuses to create a file.
 _SPARE = "spare"
 SPARE_FILES = 16
@@ -53,17 +56,8 @@ class _Change(NamedTuple):
     fails_closed: bool = False
 
 
-class _Wanted(NamedTuple):
-    """The changes that one caller waits for."""
-
-    changes: dict[str, _Change]
-    problem: asyncio.Future[str]  # "" if each change is stored, or will be retried
-
-    def finish(self, failed: dict[str, OSError]) -> None:
-        lost = [path for path, change in self.changes.items() if not change.is_retried and path in failed]
-        problem = f"cannot write {lost[0]}: {failed[lost[0]].strerror or failed[lost[0]]}" if lost else ""
-        if not self.problem.done():
-            self.problem.set_result(problem)
+#: Gets the errors of a batch by path, or None if the batch is overdue.
+_Waiter = asyncio.Future[dict[str, OSError] | None]
 
 
 class Files:
@@ -73,16 +67,24 @@ class Files:
         self._directory = directory
         self._thread = ThreadPoolExecutor(1, "files") if directory is not None else None
         self._recent = WriteAheadLog(directory) if directory is not None else None
-        #: Why some changes are not stored yet, or "".
-        self.error = ""
+        self._error = ""
         #: The damaged files that `load` has found and left in place, each with the reason.
         self.damaged: dict[str, str] = {}
         self._unstored: dict[str, _Change] = {}  # at most one for each file; only the worker thread changes it
         self._soon: dict[str, _Change] = {}
         self._soon_lock = threading.Lock()
-        self._wanted: list[_Wanted] = []
+        self._queued: dict[str, _Change] = {}  # the next batch
+        self._waiters: list[_Waiter] = []  # for the next batch
+        self._batch_waiters: list[_Waiter] = []  # for the current one
+        self._batch_began = 0.0
+        self._is_overdue = False
         self._is_closed = False
         self._committing: asyncio.Task[None] | None = None
+
+    @property
+    def problem(self) -> str:
+        """Why some changes are not stored yet, or ""."""
+        return background_writer.NO_RESPONSE if self._is_overdue else self._error
 
     async def save(self, kind: str, name: str, value: object) -> None:
         """Write a file durably. Raises Internal if that fails."""
@@ -97,11 +99,17 @@ class Files:
         await self._commit(dict.fromkeys(files, _Change(None)))
 
     async def keep_retrying(self) -> None:
-        """Retry the changes that are not stored yet, until cancelled."""
+        """Retry the changes that are not stored yet, and notice a hung disk, until cancelled."""
+        retrying: Future[None] | None = None
         while True:
             await next_tick(RETRY_S)
-            if self._unstored:
-                await self._run(self._retry)
+            if self._committing is not None:
+                self._release_if_overdue()
+            if retrying is not None and retrying.done():
+                retrying.result()
+                retrying = None
+            if self._unstored and self._thread is not None and retrying is None:
+                retrying = self._thread.submit(self._retry)
 
     async def _commit(self, files: dict[tuple[str, str], _Change]) -> None:
         if self._directory is None:
@@ -110,32 +118,56 @@ class Files:
             raise Internal("The agent is stopping, and the change was not saved: repeat it when the agent runs again")
         if not files:
             return
-        loop = asyncio.get_running_loop()
-        wanted = _Wanted({self._path(*file): change for file, change in files.items()}, loop.create_future())
-        for path in wanted.changes:
+        changes = {self._path(*file): change for file, change in files.items()}
+        for path in changes:
             self._soon.pop(path, None)
-        self._wanted.append(wanted)
-        if self._committing is None:
-            self._committing = loop.create_task(self._commit_all(), name="files")
-        if problem := await wanted.problem:
-            raise Internal(problem)
+        self._queued |= changes
+        failed = None
+        if not self._is_overdue:
+            loop = asyncio.get_running_loop()
+            outcome = loop.create_future()
+            self._waiters.append(outcome)
+            if self._committing is None:
+                self._committing = loop.create_task(self._commit_all(), name="files")
+            failed = await outcome
+        for path, change in changes.items():
+            if change.is_retried:
+                continue
+            if failed is None:  # it applies now, so it must be stored in the end
+                await self._commit(dict.fromkeys(files, change._replace(is_retried=True)))
+            elif path in failed:
+                raise Internal(f"cannot write {path}: {failed[path].strerror or failed[path]}")
 
     async def _commit_all(self) -> None:
         """Commit the pending writes in batches until none are left."""
         try:
-            while self._wanted:
-                batch, self._wanted = self._wanted, []
-                newest: dict[str, _Change] = {}
-                for wanted in batch:
-                    newest |= wanted.changes
+            while self._queued:
+                changes, self._queued = self._queued, {}
+                self._batch_waiters, self._waiters = self._waiters, []
+                self._batch_began = time.monotonic()
                 try:
-                    failed: dict[str, OSError] = await self._run(self._commit_batch, newest)
+                    failed: dict[str, OSError] = await self._run(self._commit_batch, changes)
                 except Exception as error:  # every waiter must get an outcome
-                    failed = dict.fromkeys(newest, OSError(str(error)))
-                for wanted in batch:
-                    wanted.finish(failed)
+                    failed = dict.fromkeys(changes, OSError(str(error)))
+                for waiter in self._batch_waiters:
+                    if not waiter.done():
+                        waiter.set_result(failed)
+                if self._is_overdue:
+                    self._is_overdue = False
+                    conditions.clear(_OVERDUE_PART)
         finally:
             self._committing = None
+
+    def _release_if_overdue(self) -> None:
+        """Let the waiting callers go on if the current batch has used up its grace period."""
+        if time.monotonic() - self._batch_began < background_writer.DISK_GRACE_S:
+            return
+        self._is_overdue = True
+        problem = f"changes are in effect, but are not stored in {self._directory}: {background_writer.NO_RESPONSE}"
+        conditions.report(_OVERDUE_PART, problem, background_writer.REMEDY)
+        for waiter in (*self._batch_waiters, *self._waiters):
+            if not waiter.done():
+                waiter.set_result(None)
 
     def save_soon(self, name: str, value: object, *, fails_closed: bool = False) -> None:
         """Write a check's state in the background. `fails_closed` is as for `save_or_retry`."""
@@ -169,7 +201,7 @@ class Files:
         that a hung disk cannot block shutdown.
         """
         if self._committing is not None:
-            await asyncio.gather(self._committing, return_exceptions=True)
+            await asyncio.wait([self._committing], timeout=background_writer.DISK_GRACE_S)
         self._is_closed = True
         if self._thread is not None and self._recent is not None:
             self._thread.submit(self._retry)
@@ -266,12 +298,12 @@ class Files:
                 self._unstored.pop(path, None)
             elif change.is_retried:
                 self._unstored[path] = change
-                self.error = failed[path].strerror or "write error"
+                self._error = failed[path].strerror or "write error"
         if self._unstored:
-            problem = f"changes are in effect, but cannot be stored in {self._directory}: {self.error}"
+            problem = f"changes are in effect, but cannot be stored in {self._directory}: {self._error}"
             conditions.report(_PART, problem, "Free space there, or make it writable, before you restart the agent.")
-        elif self.error:
-            self.error = ""
+        elif self._error:
+            self._error = ""
             conditions.clear(_PART)
 
     def _retry(self) -> None:

@@ -40,7 +40,8 @@ class Connection:
             tasks.supervise("server process", server_process.live)
             tasks.supervise("return to this host's server", self._fallback.keep_returning)
         tasks.supervise("session with a server", link.run)
-        tasks.supervise("leave a sick server", SickServers(link, self._search.other_servers).keep_avoiding)
+        candidates = self._fallback.alternatives if self._fallback else self._search.other_servers
+        tasks.supervise("leave a sick server", SickServers(link, candidates).keep_avoiding)
         link.on_connected.append(self._connected)
         tasks.supervise("follow the servers", partial(self._search.known.keep, link))
         if not self._node.config.disable_coordinates:

@@ -16,6 +16,7 @@ from bench.compare.programs import find
 from bench.processes import ROSTRA, Node, Verdicts, eventually, guarded
 from bench.sick_server import locks
 from bench.sick_server.applications import Applications
+from bench.sick_server.browsers import browsing
 from bench.sick_server.cluster import PATIENCE_S, Cluster, running
 from bench.sick_server.illnesses import ILLNESSES, SLOW_SYNC_S, Illness, delayed_syncs
 from bench.sick_server.results import Noticed, worst
@@ -108,7 +109,8 @@ def _observe(cluster: Cluster, illness: Illness, role: str) -> tuple[Noticed, No
     cluster.connect(fleet["c1"], sick)
     cluster.connect(fleet["c2"], healthy)
     hosts = [sick, *(node for node in fleet.nodes.values() if node is not sick)]
-    with Applications(hosts, healthy) as applications:
+    browsed = [] if cluster.is_consul else [sick, fleet["c1"]]
+    with Applications(hosts, healthy) as applications, browsing(browsed):
         eventually("the first change at every host", PATIENCE_S, applications.have_changes)
         time.sleep(USUAL_S)
         judged = hosts if illness.reaches_others else hosts[1:]

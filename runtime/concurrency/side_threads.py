@@ -1,7 +1,7 @@
 """Thread pools for optional work that waits for something outside the process, such as Vault or a metrics sink.
 
-Checks, certificates and Raft's storage need the few threads of `asyncio.to_thread`, and an exit waits for those and for
-every `ThreadPoolExecutor`. So each kind of optional work has daemon threads of its own.
+Many parts share the few threads of `asyncio.to_thread`, and an exit waits for those and for every `ThreadPoolExecutor`.
+So each kind of work that may wait for long has daemon threads of its own.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.identity import AgentIdentity, ServiceIdentity
 from rostra.mesh.gateways import INGRESS, certificate_names
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.server.ca.issue import CSR_BYTES_MAX, sign_leaf
 from rostra.server.ca.node_certificates import SIGNING_MAX
 from rostra.server.ca.rotation import chain_of
@@ -101,7 +102,7 @@ class LeafSigner:
             now_ms = self._node.wall_ms()
             if alarm := not_yet_valid(ca, now_ms):
                 raise RostraError(f"the mesh CA cannot sign: {alarm}")
-            leaf = await asyncio.to_thread(
+            leaf = await in_essential_thread(
                 sign_leaf,
                 root,
                 key[name],

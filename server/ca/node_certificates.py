@@ -6,10 +6,10 @@ has for that key. The request cannot choose the key or the name.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 
 from rostra.runtime.caches.limited_map import LimitedMap
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.tls.node_role import CLIENT_ONLY, CLIENT_ONLY_LEVEL
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -87,7 +87,7 @@ class NodeCertificates:
             raise RostraError("too many certificate requests at once; try again")
         self._signing += 1
         try:
-            certificate = await asyncio.to_thread(
+            certificate = await in_essential_thread(
                 sign_node,
                 cluster.ca_cert_pem,
                 key_pem,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rostra.server.node.server_node import ServerNode
+from rostra.wire.progress import LARGE_WRITE_GRACE_S
 
 
 class StateAge:
@@ -14,11 +15,12 @@ class StateAge:
         self._committed_at = 0.0
 
     def measure(self) -> tuple[bool, int]:
-        """Return whether a leader is known, and the age of the state in ms. A large write does not make it old."""
+        """Return whether a leader is known, and the age of the state in ms. A large write has a grace period."""
         known_leader, contact_ms = self._node.contact()
-        if self._node.is_applying_large_write:
+        unapplied_ms = self._unapplied_ms()
+        if self._node.is_applying_large_write and unapplied_ms < LARGE_WRITE_GRACE_S * 1000:
             return known_leader, contact_ms
-        return known_leader, max(contact_ms, self._unapplied_ms())
+        return known_leader, max(contact_ms, unapplied_ms)
 
     def _unapplied_ms(self) -> int:
         """Return for how long, at least, a committed entry has waited to be applied."""

@@ -20,6 +20,7 @@ SEEN = {
     ("agent.envoy.supervision.succession", "_first"): "awaits all, and raises the error of the first that ends",
     ("runtime.network.names", "_start_thread"): "gives each user of a lookup its outcome, whatever fails",
     ("runtime.concurrency.side_threads", "_start_thread"): "gives each caller its outcome, whatever fails",
+    ("runtime.storage.background_writer", "_start_thread"): "reports a failed write; the thread's hook has the rest",
     ("runtime.observability.log_queue", "start"): "counts the lines that it cannot write, and never ends",
     ("runtime.process.systemd", "_postpone"): "drops a message that it cannot send, and ends with its backlog",
     ("runtime.process.lifeline", "watch"): "its last act is to end the process",

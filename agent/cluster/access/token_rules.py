@@ -10,6 +10,7 @@ from rostra.acl.compiled_policy import CompiledPolicy, digest_of
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.cluster.interface import Servers
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.wire.caller import Caller
 from rostra.wire.errors import NoLeader
 from rostra.wire.methods.acl import ACL_RESOLVE, TokenRules
@@ -52,7 +53,7 @@ class TokenResolver:
                     )
                 rules = await self._ask(servers, token, missing)
                 if encoded := rules.get("policy"):  # otherwise the policy has changed meanwhile
-                    held.append(await asyncio.to_thread(CompiledPolicy.decode, encoded))
+                    held.append(await in_essential_thread(CompiledPolicy.decode, encoded))
                     _in_use[digest_of(encoded)] = held[-1]
 
     async def _ask(self, servers: Servers, token: str, digest: str) -> TokenRules:

@@ -16,9 +16,11 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from rostra.agent.settings.table import Config
+from rostra.runtime.storage.background_writer import BackgroundWriter
 from rostra.runtime.storage.damaged_files import read_essential
 from rostra.runtime.storage.files import write_durably
 from rostra.wire.errors import Denied, Internal, RostraError
@@ -46,6 +48,7 @@ class Tokens:
     def __init__(self, directory: Path | None = None, given: dict[str, str] | None = None) -> None:
         self._path = directory / FILE_NAME if directory is not None else None
         self._configured: dict[str, str] = {}
+        self._writer = BackgroundWriter(self._path) if self._path is not None else None
         self._given: dict[str, str] = _read(self._path) if self._path is not None else {}
         self._given |= given or {}  # from before a restart in place
         self._giving = asyncio.Lock()
@@ -107,13 +110,14 @@ class Tokens:
     async def give(self, name: str, token: str) -> None:
         """Set one of the agent's tokens, or unset it if `token` is "". Raises Internal if the change cannot be saved.
 
-        `name` must be one of the values in `NAMES`, such as "default" or "agent".
+        `name` must be one of the values in `NAMES`, such as "default" or "agent". If the disk hangs, the change applies
+        after a grace period, and is saved later.
         """
         async with self._giving:
             given = {each: value for each, value in {**self._given, name: token}.items() if value}
-            if self._path is not None:
+            if self._path is not None and self._writer is not None:
                 try:
-                    await asyncio.to_thread(write_durably, self._path, json.dumps(given).encode())
+                    await self._writer.write(partial(write_durably, self._path, json.dumps(given).encode()))
                 except OSError as e:
                     raise Internal(f"cannot keep the token in {self._path}: {e.strerror}") from None
             self._given = given

@@ -10,12 +10,14 @@ import asyncio
 import contextlib
 import json
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from rostra.agent.cluster.connection import saved_servers
 from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.interface import Servers
 from rostra.runtime.storage import damaged_files
+from rostra.runtime.storage.background_writer import BackgroundWriter
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.status import LIST_SERVERS
 
@@ -34,6 +36,7 @@ class KnownServers:
 
     def __init__(self, path: Path | None, *, every_s: float = EVERY_S) -> None:
         self._path = path
+        self._writer = BackgroundWriter(self._path) if self._path is not None else None
         self._every_s = every_s
         self.replicas: set[str] = set()  # the keys of those that never vote
         self.now: list[ServerAddress] = []  # as the servers said last
@@ -64,10 +67,10 @@ class KnownServers:
             self.fleet = max((r.get("fleet", 0) for r in rows), default=0)
             for callback in self.on_learnt:
                 callback()
-            if self._path is not None and rows:
+            if self._path is not None and self._writer is not None and rows:
                 text = json.dumps([{k: r.get(k) for k in ("host", "port", "key_hash")} for r in rows])
                 with contextlib.suppress(OSError):  # the next refresh tries again
-                    await asyncio.to_thread(damaged_files.write_expendable, self._path, text.encode(), _parse)
+                    await self._writer.write(partial(damaged_files.write_expendable, self._path, text.encode(), _parse))
 
     async def keep(self, servers: Servers) -> None:
         """Refresh the list periodically until cancelled."""

@@ -37,6 +37,11 @@ class ServerFallback:
         path = self.socket_path()
         return [ServerAddress(path=path), *self.other_servers()] if path else []
 
+    def alternatives(self) -> list[ServerAddress]:
+        """Return the servers that may replace a sick one. This host's server comes last, because it was sick before."""
+        own = self.addresses()[:1] if self.link.uses_fallback and self.link.reaches_own_server else []
+        return [*self.other_servers(), *own]
+
     def recovery_s(self) -> float:
         """Return for how long this host's server must be current. Each recent relapse doubles that time."""
         if self.link.has_own_server_exited:

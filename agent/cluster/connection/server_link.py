@@ -39,6 +39,7 @@ from rostra.agent.cluster.contact import (
     LOCAL_PING_TIMEOUT_S,
     PING_EVERY_S,
     PING_TIMEOUT_S,
+    TRANSFER_GRACE_S,
     Contact,
     Phase,
 )
@@ -61,7 +62,7 @@ from rostra.wire.conventions.jitter import KEEPALIVE_NODES_MIN, patience_s, resp
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout, overloaded
 from rostra.wire.outcome import Outcome
 from rostra.wire.own_server import OwnServer
-from rostra.wire.progress import next_chunk
+from rostra.wire.progress import LARGE_WRITE_GRACE_S, next_chunk
 from rostra.wire.reads.barrier_record import HELLO_FIELD
 from rostra.wire.reads.fetch import FETCH_LEVEL
 from rostra.wire.reasons import Reason
@@ -148,6 +149,7 @@ class ServerLink(ServerRequests):
         self.is_suspect = asyncio.Event()
         #: The latest suspicion. It is kept after the agent has left that server.
         self.sickness: Sickness | None = None
+        self._suspect_since = math.inf
         self._waiting_since = math.inf  # the start of the first read barrier that no later reply has overtaken
         #: The senders of requests to other datacenters, which share this connection.
         self.remote: dict[str, ServerRequests] = {}
@@ -183,10 +185,11 @@ class ServerLink(ServerRequests):
             return self._own_client is not None and self._own_client.open
         return self.connected
 
-    @property
-    def has_open_transfer(self) -> bool:
-        """True while a snapshot or another stream is transferred. It cannot be retried, and may slow the server."""
-        return any(requests.has_open_stream for requests in (self, *self.remote.values()))
+    def transfer_grace_s(self) -> float:
+        """Return for how much longer a transfer keeps the agent at a suspect server, which it may have slowed."""
+        if not any(requests.has_open_transfer for requests in (self, *self.remote.values())):
+            return 0.0
+        return max(0.0, self._suspect_since + TRANSFER_GRACE_S - time.monotonic())
 
     def sick_server(self) -> SickServer | None:
         """Describe the server that is suspect now, or that the agent avoids. A client tells of that for some time."""
@@ -291,7 +294,7 @@ class ServerLink(ServerRequests):
         """Switch the connection to the server at `address`, and return True.
 
         Do nothing if that server cannot confirm that it is up to date with the leader, or if the switch would interrupt
-        a request that cannot be retried.
+        a request that cannot be retried. This is for moves of convenience: `sick_servers.py` makes the necessary ones.
         """
         if self.address is None or self.address.key_hash == address.key_hash or not self._may_move():
             return False
@@ -299,13 +302,16 @@ class ServerLink(ServerRequests):
             return await dialed.serves_reads(within_s=BETTER_S) and self._may_move() and self.switch_to(dialed)
         return False
 
-    def switch_to(self, dialed: Dialed) -> bool:
-        """Replace the connection with `dialed`, which has no pending request. Return False if there is none."""
+    def switch_to(self, dialed: Dialed, reason: str = "switching to another server") -> bool:
+        """Replace the connection with `dialed`, which has no pending request. Return False if there is none.
+
+        Requests that cannot be retried fail with `reason`.
+        """
         if self._connection is None or not self._connection.open or not dialed.client.open:
             return False
         dialed.is_taken = True
         self._next = dialed
-        self._connection.abort("switching to another server")
+        self._connection.abort(reason)
         return True
 
     def use_for_own_requests(self, client: RpcClient) -> None:
@@ -505,6 +511,7 @@ class ServerLink(ServerRequests):
         """
         led = self._loop.time()
         postponed_s = 0.0
+        unanswered_since = math.inf
         while not lost.is_set():
             self._end_overdue()
             asked = self._loop.time()
@@ -518,11 +525,15 @@ class ServerLink(ServerRequests):
                 if connection.has_unhandled_input or connection.heard_at > self._loop.time() - timeout_s / 2:
                     if self.contact.phase is Phase.CURRENT:
                         self.contact.leader_reported(ago_s=self._loop.time() - connection.heard_at)
+                    unanswered_since = min(unanswered_since, asked)
+                    if self._loop.time() - unanswered_since >= CURRENT_S:
+                        self._suspect(address, "it sends data, but does not respond to pings in time")
                     continue  # its answer is on the way, behind others that are coming
                 if self._loop.time() - asked > 2 * timeout_s:
                     continue  # it was this process that stood still; the answer may lie unread
                 log.warn("the server does not respond; reconnecting", server=str(address))
                 return
+            unanswered_since = math.inf
             self.lag.heard(time.monotonic() - (self._loop.time() - asked), known_leader, contact_ms)
             if any(large_write):
                 self.progress_at = time.monotonic()
@@ -554,9 +565,10 @@ class ServerLink(ServerRequests):
             timer.cancel()
 
     def _examine(self, address: ServerAddress, known_leader: bool, age_s: float, *, is_applying: bool) -> None:
-        """Decide whether the server is suspect. A large write is no reason, because all servers must apply it."""
+        """Decide whether the server is suspect. A large write has a grace period, because all must apply it."""
         waited_s = time.monotonic() - self._waiting_since
-        if is_applying or max(age_s, waited_s) < CURRENT_S or (self.contact.is_cut_off and not address.path):
+        limit_s = LARGE_WRITE_GRACE_S if is_applying else CURRENT_S
+        if max(age_s, waited_s) < limit_s or (self.contact.is_cut_off and not address.path):
             self.is_suspect.clear()
         elif not known_leader:
             self._suspect(address, "it has no contact with a leader")
@@ -567,6 +579,8 @@ class ServerLink(ServerRequests):
 
     def _suspect(self, address: ServerAddress, symptom: str) -> None:
         self.sickness = Sickness(address, str(self.server_hello.get("name", "")), symptom)
+        if not self.is_suspect.is_set():
+            self._suspect_since = time.monotonic()
         self.is_suspect.set()
 
     async def _wait_for_next_ping(self, client: RpcClient, fleet: int, lost: asyncio.Event) -> float:

@@ -61,7 +61,7 @@ class ServerRequests:
         self.trace_write: Callable[[str, Caller], tuple[Caller, Callable[[Exception | None], None]]] | None = None
         self._client: RpcClient | None = None  # the current connection, if the subclass keeps it here
         self._once_until = 0.0  # until then, a call that cannot be retried may be in flight
-        self._for_people: list[ByteStream] = []
+        self._transfers: set[ByteStream] = set()  # the streams that cannot be retried
         self.server_hello: dict[str, object] = {}
         self.lag = ServerLag()
         #: When the server last reported that a large write is making progress.
@@ -107,13 +107,13 @@ class ServerRequests:
     def can_retry_all(self) -> bool:
         """True if every request in flight can be retried on another server.
 
-        Downloads, uploads and other streams opened for a caller cannot be retried, nor can calls made with `once=True`.
+        Uploads and downloads that have begun cannot be retried, nor can calls made with `once=True`.
         """
-        return time.monotonic() >= self._once_until and not self.has_open_stream
+        return time.monotonic() >= self._once_until and not self.has_open_transfer
 
     @property
-    def has_open_stream(self) -> bool:
-        return not all(stream.is_over for stream in self._for_people)
+    def has_open_transfer(self) -> bool:
+        return not all(stream.is_over for stream in self._transfers)
 
     async def write(
         self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = WRITE_S
@@ -282,9 +282,22 @@ class ServerRequests:
     async def download(
         self, method: StreamMethod[Request, Reply], args: RequestOf[Request], *, caller: Caller = ANONYMOUS
     ) -> AsyncGenerator[bytes, None]:
-        with closing(await self._byte_stream(method, args, caller)) as stream:
-            while (data := await self._told(stream.next())) is not None:
-                yield data
+        deadline = time.monotonic() + HOLD_S
+        is_reopened = not args or getattr(method, "own_server", None) is not None  # by its caller
+        while True:
+            with closing(await self._byte_stream(method, args, caller)) as stream:
+                try:
+                    data = await self._told(stream.next())
+                except Lost:
+                    if is_reopened or time.monotonic() >= deadline:
+                        raise
+                    continue
+                if not is_reopened:
+                    self._note_transfer(stream)
+                while data is not None:
+                    yield data
+                    data = await self._told(stream.next())
+                return
 
     async def upload(
         self,
@@ -295,19 +308,25 @@ class ServerRequests:
         caller: Caller = ANONYMOUS,
     ) -> Reply:
         with closing(await self._byte_stream(method, args, caller)) as stream:
+            self._note_transfer(stream)
             async for data in body:
                 for at in range(0, len(data), CHUNK_BYTES):
                     if not await stream.send(data[at : at + CHUNK_BYTES]):
                         return cast(Reply, await self._told(stream.result()))  # raises the reason
-            await stream.send(b"")
-            return cast(Reply, await self._told(stream.result()))
+            is_complete = await stream.send(b"")
+            try:
+                return cast(Reply, await self._told(stream.result()))
+            except Lost:
+                if is_complete:
+                    raise Timeout(UNKNOWN) from None
+                raise
 
     async def _byte_stream(self, kind: str, args: object, caller: Caller) -> ByteStream:
         client = await self._connected_to_serve(kind, args, time.monotonic() + HOLD_S)
-        stream = client.byte_stream(*self._scope, "stream", kind, args, caller.packed())
-        if args and getattr(kind, "own_server", None) is None:  # the others are reopened
-            self._for_people = [stream, *(other for other in self._for_people if not other.is_over)]
-        return stream
+        return client.byte_stream(*self._scope, "stream", kind, args, caller.packed())
+
+    def _note_transfer(self, stream: ByteStream) -> None:
+        self._transfers = {stream, *(other for other in self._transfers if not other.is_over)}
 
     async def _told(self, answer: Awaitable[T]) -> T:
         """Await a server's response, and reword the error of an older server that does not support the request."""

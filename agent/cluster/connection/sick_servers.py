@@ -3,7 +3,7 @@
 The cause does not matter, because the test is what an application would do: a default read barrier. The agent moves
 only if another server answers that barrier while its own still has not. So it stays during an election, if all servers
 are slow, and if the delay was its own. The new connection is open before the previous one closes, and the waiting
-requests are sent again on it.
+requests are sent again on it. A transfer that cannot be retried gets a grace period, and is then cancelled.
 """
 
 from __future__ import annotations
@@ -77,19 +77,19 @@ class SickServers:
     def _should_leave(self, address: ServerAddress, own: asyncio.Future[bool]) -> bool:
         link = self.link
         has_served = own.done() and own.result()
-        return link.address == address and link.is_suspect.is_set() and not has_served and not link.has_open_transfer
+        return link.address == address and link.is_suspect.is_set() and not has_served
 
     async def _move_if_better(self, address: ServerAddress, own: asyncio.Future[bool], other: ServerAddress) -> None:
         with suppress(RostraError), closing(await self.link.dial(other)) as dialed:
             if await dialed.serves_reads(within_s=BETTER_S):
-                await asyncio.wait([own], timeout=PROBE_S)
+                await asyncio.wait([own], timeout=max(PROBE_S, self.link.transfer_grace_s()))
                 if self._should_leave(address, own):
                     self._leave(dialed)
 
     def _leave(self, better: Dialed) -> None:
         link = self.link
         sickness = link.sickness
-        if sickness is not None and link.switch_to(better):
+        if sickness is not None and link.switch_to(better, f"the agent left {sickness.name}, which was not current"):
             sickness.left_at = time.monotonic()
             log.warn(
                 "the server is not current; moving to another",

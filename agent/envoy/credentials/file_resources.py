@@ -5,7 +5,6 @@ See `file_watches.py` and `key_watches.py`.
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
@@ -21,6 +20,7 @@ from rostra.agent.xds.rejected_parts import RejectedPart, provider_label
 from rostra.agent.xds.session import Encoded, Session
 from rostra.agent.xds.shapes import EXTENSIONS, JWT_SUFFIX, SECRETS, Key
 from rostra.mesh.fields import Json
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 
 
 class _Reference(NamedTuple):
@@ -94,7 +94,7 @@ class FileResources:
             if (versions := resource.versions(key, keys)) != resource.sent or keys != resource.sent_keys:
                 resource.sent = versions
                 resource.sent_keys = keys
-                found[key] = await asyncio.to_thread(_encode, key, resource.body, versions, keys)
+                found[key] = await in_essential_thread(_encode, key, resource.body, versions, keys)
         return found
 
     def note_answers(self, session: Session, probed_parts: Callable[[Key], list[RejectedPart] | None]) -> None:

@@ -16,6 +16,7 @@ import json
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
@@ -27,6 +28,7 @@ from rostra.agent.xds.program import user_ids
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.concurrency.tasks import Tasks, retry
 from rostra.runtime.observability import log as _log
+from rostra.runtime.storage.background_writer import BackgroundWriter
 from rostra.runtime.storage.files import write_if_changed
 
 #: Changed files apply once they have been unchanged for this long.
@@ -70,6 +72,7 @@ class FileWatch:
     def __init__(self, source: Source, stored_at: Path | None) -> None:
         self.source = source
         self.stored_at = stored_at
+        self._writer = BackgroundWriter(stored_at) if stored_at else None
         self.users: set[Callable[[], None]] = set()
         self.rereads = 0
         self.is_ready = asyncio.Event()
@@ -159,13 +162,14 @@ class FileWatch:
         """Load the stored version at the first call, and later store each accepted one."""
         if self.stored_at and not self.is_ready.is_set():
             with suppress(OSError, ValueError, TypeError, AttributeError):
-                contents = [text.encode() for text in json.loads(await asyncio.to_thread(self.stored_at.read_bytes))]
+                contents = [text.encode() for text in json.loads(await _THREADS.run(self.stored_at.read_bytes))]
                 if len(contents) == len(self.source.paths):
-                    self._accepted = self._stored = await asyncio.to_thread(_checked, self.source, contents)
-        elif self.stored_at and (accepted := self._accepted) != self._stored:
+                    self._accepted = self._stored = await _THREADS.run(_checked, self.source, contents)
+        elif self.stored_at and self._writer and (accepted := self._accepted) != self._stored:
+            store = partial(write_if_changed, self.stored_at, json.dumps(accepted.texts).encode())
             try:
-                await _THREADS.run(write_if_changed, self.stored_at, json.dumps(accepted.texts).encode())
-                self._stored = accepted
+                is_stored = await self._writer.write(store, grace_s=POLL_S)
+                self._stored = accepted if is_stored else Version()
             except OSError as error:
                 _limited.warn("cannot store a copy of a file for Envoy", file=self.source.paths[0], reason=str(error))
 

@@ -16,6 +16,7 @@ import math
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from rostra.runtime.clients.http_client import NotConnected, Unreachable
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.concurrency.tasks import Tasks, retry, wait_at_most
 from rostra.runtime.observability import log as _log
+from rostra.runtime.storage.background_writer import BackgroundWriter
 from rostra.runtime.storage.files import write_if_changed
 
 #: The pause after a fetch before an unknown key causes another, and the longest pause after a failed fetch.
@@ -33,6 +35,8 @@ REFETCH_S = 10.0
 FIRST_FETCH_S = 1.0
 #: How long a watch outlasts its last use. It fetches nothing in that time.
 UNUSED_S = 600.0
+#: How long storing the keys may delay the next fetch.
+STORE_S = 1.0
 _THREADS = SideThreads(4, "jwt-key-files")
 
 _limited = _log.RateLimited(_log.get("agent.envoy"), 60.0)
@@ -47,7 +51,9 @@ class KeyWatch:
         self.users: set[Callable[[], None]] = set()
         self.is_ready = asyncio.Event()
         self._woken = asyncio.Event()
-        self._fetched = self._accepted = self._stored = self._rejected = ""
+        self._fetched = self._accepted = self._rejected = ""
+        self._stored: str | None = ""  # None if the file's content is not known
+        self._writer = BackgroundWriter(stored_at)
         self._failure = self._rejection = ""
         self._first_pause_s = REFETCH_S / 16  # until there are keys; each fetch doubles it
         self._fetched_at = -math.inf
@@ -106,8 +112,8 @@ class KeyWatch:
         loop = asyncio.get_running_loop()
         if not self.is_ready.is_set():
             with suppress(OSError, Unreachable):
-                self._stored = await asyncio.to_thread(lambda: normalized(self.stored_at.read_bytes()))
-            self._fetched = self._accepted = self._stored
+                self._stored = await _THREADS.run(lambda: normalized(self.stored_at.read_bytes()))
+            self._fetched = self._accepted = self._stored or ""
             loop.call_later(0 if self._stored else FIRST_FETCH_S, self.is_ready.set)
         while True:
             self._woken.clear()
@@ -154,14 +160,10 @@ class KeyWatch:
     async def _store(self) -> None:
         if (accepted := self._accepted) == self._stored:
             return
-        try:
-            await _THREADS.run(write_if_changed, self.stored_at, accepted.encode())
-            self._stored = accepted
-        except OSError as error:
-            _limited.warn("cannot store a copy of a file for Envoy", file=str(self.stored_at), reason=str(error))
-            with suppress(OSError):  # a restart must not bring back withdrawn keys
-                await _THREADS.run(self.stored_at.unlink)
-                self._stored = ""
+        self._stored = None
+        with suppress(OSError):
+            if await self._writer.write(partial(_write_or_remove, self.stored_at, accepted), grace_s=STORE_S):
+                self._stored = accepted
 
     def _notify(self) -> None:
         for user in self.users:
@@ -193,3 +195,12 @@ class KeyWatches:
     async def _follow(self, source: KeySource) -> None:
         await retry("keys of a jwt-provider", self.watches[source].follow)
         del self.watches[source]
+
+
+def _write_or_remove(path: Path, keys: str) -> None:
+    try:
+        write_if_changed(path, keys.encode())
+    except OSError as error:
+        _limited.warn("cannot store a copy of a file for Envoy", file=str(path), reason=str(error))
+        path.unlink()  # a restart must not bring back withdrawn keys
+        raise

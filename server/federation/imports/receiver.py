@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial
 from typing import NamedTuple
 
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.slices import in_slices, next_slice
 from rostra.server.federation.imports.protocol import (
     CHUNK_ROWS,
@@ -93,7 +93,7 @@ class Receiver:
             match await self._messages.next(SILENCE_S):
                 case ("rows", tuple(given)) if len(given) <= CHUNK_ROWS:
                     is_small = len(pack(given)) <= INLINE_BYTES_MAX
-                    found = validated(given) if is_small else await asyncio.to_thread(validated, given)
+                    found = validated(given) if is_small else await in_essential_thread(validated, given)
                     rows.update((row.place, row) for row in found)
                 case ("drop", bytes(digests)):
                     for place in filter(None, map(self._offered.get, digests_in(digests))):

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
 import msgpack
 
+from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.slices import in_slices
 from rostra.server.federation.replication.protocol import (
     BATCH_BYTES_MAX,
@@ -91,7 +91,7 @@ class Receiver:
                         raise self._malformed(f"a batch has more than {ROWS_MAX} rows or {BATCH_BYTES_MAX} bytes")
                     arguments = chunk, self._tables().level, self._level
                     is_small = size <= INLINE_BYTES_MAX
-                    found = validated(*arguments) if is_small else await asyncio.to_thread(validated, *arguments)
+                    found = validated(*arguments) if is_small else await in_essential_thread(validated, *arguments)
                     changes.update(((name, key), row) for name, key, row in found)
                 case ("end", int(index), int(request), *more) if type(index) is int and 0 < index <= NUMBER_MAX:
                     if index < self._index:

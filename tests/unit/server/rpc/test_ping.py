@@ -34,3 +34,11 @@ def test_state_is_as_old_as_an_unapplied_entry(
     node.raft = SimpleNamespace(applied_index=applied, commit_index=50)
     node.is_applying_large_write = is_large
     assert pings.response(2)[1] == age_ms
+
+
+def test_large_write_excuses_a_server_only_for_a_grace_period(node: SimpleNamespace) -> None:
+    node.is_applying_large_write = True
+    pings = Pings(node)
+    pings.response(2)
+    node.clock = lambda: 10.0
+    assert pings.response(2)[1] == 10_000

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,8 @@ from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.server_fallback import ServerFallback
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.connection.sick_servers import SickServers
+from rostra.wire.errors import NoLeader, Timeout
+from rostra.wire.methods.backup import SNAPSHOT_RESTORE, SNAPSHOT_SAVE
 from rostra.wire.methods.status import SERVER_METRICS, STATUS_LEADER
 from rostra.wire.rpc import hello
 from rostra.wire.transport.connection import FrameConnection
@@ -33,6 +36,8 @@ class Server:
         self.is_stuck = False
         self.pings = 0
         self.connections = 0
+        self.streams: list[tuple[FrameConnection, int]] = []
+        self.uploaded: list[bytes] = []
         self.stuck: list[tuple[FrameConnection, int]] = []
 
     def sicken(self, ping: tuple[object, ...] | None) -> None:
@@ -45,14 +50,23 @@ class Server:
         for connection, number in self.stuck:
             connection.send(pack((number, "ok", (1, b"", True, 0))))
 
+    async def send_on_stream(self, *frame: object) -> None:
+        await eventually(lambda: self.streams)
+        connection, number = self.streams[-1]
+        connection.send(pack((number, *frame)))
+
     def accept(self) -> FrameConnection:
         connection = FrameConnection()
         self.connections += 1
 
         def request(payload: bytes) -> None:
-            number, verb, *_ = unpack(payload)
+            number, verb, *rest = unpack(payload)
             self.pings += verb == "ping"
-            if verb == "barrier" and self.is_stuck:
+            if verb in ("credit", "cancel", "bytes"):
+                self.uploaded += [data for data in rest if verb == "bytes"]
+            elif verb == "stream":
+                self.streams.append((connection, number))
+            elif verb == "barrier" and self.is_stuck:
                 self.stuck.append((connection, number))
             elif self.ping is not None:
                 replies = {"ping": self.ping, "barrier": (1, b"", True, 0), "act": self.name}
@@ -94,7 +108,8 @@ class Site:
         self.others = self.addresses[is_server:]
         self.fallback = ServerFallback(self.link, lambda: self.addresses[0].host, lambda: self.others)
         self.spawn(self.link.run())
-        self.spawn(SickServers(self.link, lambda: self.others).keep_avoiding())
+        candidates = self.fallback.alternatives if is_server else lambda: self.others
+        self.spawn(SickServers(self.link, candidates).keep_avoiding())
         self.spawn(self.fallback.keep_returning())
         await self.uses("a")
 
@@ -106,6 +121,7 @@ class Site:
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     monkeypatch.setattr(server_link, "PING_EVERY_S", 0.01)
     monkeypatch.setattr(server_link, "CURRENT_S", 0.1)
+    monkeypatch.setattr(server_link, "TRANSFER_GRACE_S", 0.2)
     monkeypatch.setattr(sick_servers, "PROBE_S", 0.05)
     monkeypatch.setattr(sick_servers, "BETTER_S", 0.1)
     monkeypatch.setattr(sick_servers, "RETRY_MIN_S", 0.01)
@@ -129,6 +145,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         (False, (True, 5000), "behind"),  # older servers
         (False, (True, 5000, False), "behind"),
         (False, (True, 5000, True, False), "behind"),  # a large write has stopped
+        (False, (True, 5000, True, True), "behind"),  # a large write has used up its grace period
         (False, HEALTHY, "does not complete reads"),
         (True, BEHIND, "behind"),
         (True, (False, 5000, False, False), "no contact with a leader"),
@@ -162,8 +179,8 @@ async def test_agent_stays_if_all_servers_are_slow(site: Site) -> None:
 
 @pytest.mark.parametrize(
     ("ping", "is_stuck"),
-    [((True, 5000, True, True), True), ((True, 5000, True), True), (BEHIND, False)],
-    ids=["large write", "large write at an older server", "reads succeed"],
+    [((True, 3000, True, True), True), ((True, 3000, True), True), (BEHIND, False), ((True, 9000, True, True), False)],
+    ids=["large write", "large write at an older server", "reads succeed", "reads succeed during a very large write"],
 )
 async def test_no_other_server_is_asked_without_need(site: Site, ping: Any, is_stuck: bool) -> None:
     await site.start_agent()
@@ -213,3 +230,97 @@ async def test_every_server_is_tried_before_one_that_the_agent_has_left(site: Si
     for name in "bca":
         site.link.disconnect("test")
         await site.uses(name)
+
+
+def download(site: Site) -> AsyncIterator[bytes]:
+    return site.link.download(SNAPSHOT_SAVE, {"mode": "default"})
+
+
+async def test_download_without_a_first_byte_is_repeated_at_a_better_server(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_link, "TRANSFER_GRACE_S", math.inf)
+    await site.start_agent()
+    first = site.spawn(anext(download(site)))
+    site.servers[0].sicken(BEHIND)
+    await site.servers[1].send_on_stream("bytes", b"from b")
+    assert await first == b"from b"
+
+
+async def test_transfer_is_cancelled_after_its_grace_period(site: Site) -> None:
+    await site.start_agent()
+    pieces = download(site)
+    site.spawn(site.servers[0].send_on_stream("bytes", b"start"))
+    assert await anext(pieces) == b"start"
+    site.servers[0].sicken(BEHIND)
+    await site.uses("b")
+    with pytest.raises(NoLeader, match="the agent left a, which was not current"):
+        await anext(pieces)
+
+
+async def test_transfer_survives_a_sickness_within_its_grace_period(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_link, "TRANSFER_GRACE_S", 3600)
+    await site.start_agent()
+    own, other, _ = site.servers
+    pieces = download(site)
+    site.spawn(own.send_on_stream("bytes", b"start"))
+    await anext(pieces)
+    own.sicken(BEHIND)
+    await eventually(lambda: other.connections)
+    pings = own.pings
+    await eventually(lambda: own.pings > pings + 20)
+    own.recover()
+    await own.send_on_stream("bytes", b"rest")
+    assert await anext(pieces) == b"rest"
+
+
+@pytest.mark.parametrize(("credit", "error"), [(1, NoLeader), (2, Timeout)], ids=["incomplete", "complete"])
+async def test_cancelled_upload_may_have_been_applied_only_if_it_was_complete(
+    site: Site, credit: int, error: type[Exception]
+) -> None:
+    async def body() -> AsyncIterator[bytes]:
+        yield b"state"
+
+    await site.start_agent()
+    request: Any = {"level": 1}
+    upload = site.spawn(site.link.upload(SNAPSHOT_RESTORE, request, body()))
+    await site.servers[0].send_on_stream("credit", credit)
+    await eventually(lambda: len(site.servers[0].uploaded) == credit)
+    site.servers[0].sicken(BEHIND)
+    await site.uses("b")
+    with pytest.raises(error):
+        await upload
+
+
+async def test_agent_leaves_a_server_that_sends_only_other_data(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_link, "PING_TIMEOUT_S", 0.3)
+    await site.start_agent()
+    own = site.servers[0]
+
+    async def keep_sending() -> None:
+        while True:
+            await own.send_on_stream("bytes", b"piece")
+            await asyncio.sleep(0.01)
+
+    async def keep_reading() -> None:
+        async for _ in download(site):
+            own.sicken(None)
+
+    site.spawn(keep_sending())
+    site.spawn(keep_reading())
+    await site.uses("b")
+
+
+async def test_agent_returns_at_once_if_only_its_own_server_is_current(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_fallback, "RECOVERED_S", math.inf)
+    await site.start_agent(is_server=True)
+    site.servers[0].sicken(BEHIND)
+    await site.uses("b")
+    site.servers[0].recover()
+    for other in site.servers[1:]:
+        other.sicken(BEHIND)
+    await site.uses("a")

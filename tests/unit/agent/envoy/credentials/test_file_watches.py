@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import tempfile
 import threading
@@ -18,6 +19,7 @@ from rostra.agent.envoy.credentials.file_watches import FileWatch, FileWatches, 
 from rostra.agent.xds.program import user_ids
 from rostra.runtime.concurrency.tasks import Tasks
 from tests.support.certificates import write_self_signed
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -95,3 +97,21 @@ async def test_hung_file_system_is_reported(watches: FileWatches, files: Path, m
     await changed.wait()
     assert not watch.problem
     assert watch.version.expires
+
+
+async def test_hung_disk_does_not_delay_the_next_certificate(
+    watches: FileWatches, files: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk_works = threading.Event()
+    monkeypatch.setattr(os, "fsync", lambda _fd: disk_works.wait(120))
+    watch = await watching(watches, files)
+    try:
+        for name in "bc":
+            watch.answered(watch.version, "")
+            write_self_signed(files / "cert", files / "key", name, f"{name}.example", "127.0.0.1")
+            await eventually(lambda: watch.version.texts[0] == (files / "cert").read_text())
+        watch.answered(watch.version, "")
+    finally:
+        disk_works.set()
+    stored = watch.stored_at
+    await eventually(lambda: stored.exists() and tuple(json.loads(stored.read_text())) == watch.version.texts)

@@ -2,7 +2,9 @@
 
 import base64
 import json
+import os
 import ssl
+import threading
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
@@ -159,3 +161,22 @@ async def test_provider_that_is_used_again_starts_with_its_current_keys(issuer, 
     issuer.add_key("new")
     assert b'"kid": "new"' in (await following(watches, issuer.url))[1]
     assert len(issuer.requests) == 2
+
+
+async def test_hung_disk_does_not_delay_new_keys(issuer, watches, monkeypatch):
+    disk_works = threading.Event()
+    monkeypatch.setattr(os, "fsync", lambda _fd: disk_works.wait(120))
+    monkeypatch.setattr(key_watches, "REFETCH_S", 0)
+    monkeypatch.setattr(key_watches, "STORE_S", 0.01, raising=False)
+    await following(watches, issuer.url)
+    (watch,) = watches.keys.watches.values()
+    try:
+        for name in ("second", "third"):
+            watch.answered(watch.keys, "")
+            issuer.add_key(name)
+            watch.refetch()
+            await eventually(lambda name=name: name in watch.keys)
+        watch.answered(watch.keys, "")
+    finally:
+        disk_works.set()
+    await eventually(lambda: watch.stored_at.exists() and "third" in watch.stored_at.read_text())
