@@ -13,8 +13,10 @@ from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
+from rostra.agent.xds.protections import marked, marked_paths
 from rostra.agent.xds.session import Encoded
 from rostra.agent.xds.shapes import Key
+from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.observability import log as _log
 from rostra.runtime.storage.files import write_durably
@@ -22,6 +24,9 @@ from rostra.runtime.storage.files import write_durably
 #: How long a version outlasts the last sign of a rejection. An acknowledgement alone proves nothing, because a draining
 #: process acknowledges every listener without loading it. A stream with a rejection shows it at least once a minute.
 KEPT_S = 180.0
+
+#: The key of a stored body that has the paths of its marked fields.
+_MARKS = "@protective"
 
 _limited = _log.RateLimited(_log.get("agent.envoy"), 60.0)
 
@@ -75,8 +80,14 @@ class PreviousVersions:
     def _read(self) -> dict[Key, Encoded]:
         with suppress(OSError, ValueError, TypeError):
             stored = json.loads(self._path.read_bytes()) if self._path else ()
-            return {(kind, name): Encoded(str(version), b"", body=dict(body)) for kind, name, version, body in stored}
+            return {(kind, name): _loaded(version, body) for kind, name, version, body in stored}
         return {}
+
+
+def _loaded(version: object, stored: Json) -> Encoded:
+    body = dict(stored)
+    paths = set(map(tuple, body.pop(_MARKS, ())))
+    return Encoded(str(version), b"", body=marked(body, lambda path, _value: path in paths))
 
 
 def _version_names(versions: dict[Key, Encoded]) -> dict[Key, str]:
@@ -85,6 +96,7 @@ def _version_names(versions: dict[Key, Encoded]) -> dict[Key, str]:
 
 def _write(path: Path, versions: dict[Key, Encoded]) -> None:
     if versions:
-        write_durably(path, json.dumps([[*key, one.version, one.body] for key, one in versions.items()]).encode())
+        rows = [[*key, one.version, one.body | {_MARKS: [*marked_paths(one.body)]}] for key, one in versions.items()]
+        write_durably(path, json.dumps(rows).encode())
     else:
         path.unlink(missing_ok=True)

@@ -28,6 +28,8 @@ class _Progress:
     search: Search
     #: The last search's result, which is reported until this one has its own.
     parts: list[RejectedPart]
+    #: The other resources that enforce the same rules.
+    backups: list[Key]
     trial: Encoded | None = None
     nonce: str = ""
     is_done: bool = False
@@ -117,7 +119,13 @@ class Rejections:
         """Return whether the search for the desired version has ended, and Envoy still has what it had then."""
         if not self._is_current(key):
             return False
-        return self._progress[key].is_done and self._progress[key].outcome is self._session.active(key)
+        progress = self._progress[key]
+        if progress.search.is_backed_up != self._are_in_effect(progress.backups):
+            return False
+        return progress.is_done and progress.outcome is self._session.active(key)
+
+    def _are_in_effect(self, backups: list[Key]) -> bool:
+        return bool(backups) and self._session.refused.keys().isdisjoint(backups)
 
     def _begin(self, key: Key, compiled: Compiled | None) -> None:
         session = self._session
@@ -132,7 +140,9 @@ class Rejections:
             search.placeholder = placeholder_certificate() | {"name": key[1]}
         if last := self._progress.get(key):
             search.accepted_parts = last.search.accepted_parts
-        self._progress[key] = _Progress(search, self.parts_of(key))
+        backups = compiled.also_enforcing(key) if compiled else []
+        search.is_backed_up = self._are_in_effect(backups)
+        self._progress[key] = _Progress(search, self.parts_of(key), backups)
 
     async def _step(self, key: Key, progress: _Progress, send: Callable[[Update], Awaitable[None]]) -> bool:
         session = self._session

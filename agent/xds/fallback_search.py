@@ -26,7 +26,8 @@ class Search:
     """The search for a fallback of `rejected`.
 
     `active` is the version that Envoy has, and `previous` the last desired version that it accepted. `placeholder`
-    serves if there is neither. `accepted_parts` has the digests of parts that need no probe.
+    serves if there is neither. `accepted_parts` has the digests of parts that need no probe. With `is_backed_up`,
+    another resource enforces the same rules, so the previous version may serve although they have changed.
     """
 
     key: Key
@@ -36,6 +37,7 @@ class Search:
     placeholder: Json | None = None
     origins: list[list[Origin]] = field(default_factory=list)
     accepted_parts: frozenset[bytes] = frozenset()
+    is_backed_up: bool = False
     #: The result of the probes; None until they have ended.
     parts: list[RejectedPart] | None = None
     #: True once Envoy has the fallback in which only `parts` are replaced.
@@ -59,6 +61,8 @@ class Search:
             self._has_begun = True
 
     def _run(self) -> _Dialogue:
+        if self.previous:
+            self.previous = self.previous._replace(body=fallbacks.marked_like(self.previous.body, self.rejected.body))
         repaired = None
         if rejected_parts.has_parts(self.key):
             repaired = yield from self._repair()
@@ -126,12 +130,12 @@ class Search:
         active = self.active
         if active and active.protections == self.rejected.protections and kind != SECRETS:
             return
-        if previous and previous.protections == self.rejected.protections:
+        if previous and (previous.protections == self.rejected.protections or self.is_backed_up):
             with suppress(ValueError):  # another release has stored it
                 yield protos.encode(kind, previous.body)._replace(version=previous.version)
         elif self.placeholder and (active is None or active.is_fallback):
             yield from filter(None, [self._fallback(self.placeholder)])
-        elif (previous or active) and kind != SECRETS:
+        elif (previous or active) and (kind != SECRETS or (self.rejected.protections and not self.is_backed_up)):
             bodies = fallbacks.closing(kind, self.rejected.body, previous.body if previous else {})
             yield from filter(None, map(self._fallback, bodies))
 

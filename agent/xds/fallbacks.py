@@ -1,41 +1,33 @@
 """Build the *fallbacks* of a resource that Envoy has rejected, from the last version that it accepted.
 
-That *previous* version may serve only while it has the desired protections, such as JWT requirements, denies and TLS.
-Otherwise the changed filter chains, or else the whole resource, are closed. Route configurations and JWT filters have a
-narrower fallback, which `rejected_parts.py` builds.
+That *previous* version may serve only while it has the desired protections, which the compiler has marked
+(`protections.py`). Otherwise the changed filter chains, or else the whole resource, are closed. Route configurations
+and JWT filters have a narrower fallback, which `rejected_parts.py` builds.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from hashlib import blake2b
 
-from rostra.agent.xds.shapes import CLUSTERS, EXTENSIONS, LISTENERS, ROUTES
+from rostra.agent.xds.protections import Protective, marked, marked_paths
+from rostra.agent.xds.shapes import EXTENSIONS, LISTENERS, ROUTES, SECRETS
+from rostra.agent.xds.tls import ACCEPTED
 from rostra.agent.xds.upstreams import routes
 from rostra.mesh.fields import Json
 
 REASON = "configuration_rejected"
-#: The fields that protect, at any depth. L4 intentions are absent, because the TLS handshake enforces them too.
-_PROTECTIVE = {
-    CLUSTERS: {"transport_socket"},
-    EXTENSIONS: {"issuer", "audiences", "clock_skew_seconds", "local_jwks", "uri", "forward_payload_header"},
-    ROUTES: {"shadow_rules", "redirect", "filter_state"},
-    LISTENERS: {
-        *("transport_socket", "source_prefix_ranges", "direct_source_prefix_ranges", "on_new_connection"),
-        *("normalize_path", "merge_slashes", "path_with_escaped_slashes_action", "headers_with_underscores_action"),
-        *("xff_num_trusted_hops", "early_header_mutation_extensions", "ExtAuthz"),
-    },
-}
+_NOBODY = {"san_type": "URI", "matcher": {"exact": "nobody"}}
 #: The fields that select the traffic to which a protection applies.
 _SELECTING = {"domains", "match", "filter_chain_match", "filter_chain_matcher", "payload_in_metadata"}
 
 
-def digest(kind: str, body: Json) -> str:
+def digest(body: Json) -> str:
     """Return a hash of a resource's protections and of the traffic that they apply to, or "" if it has none."""
-    if kind not in _PROTECTIVE or not any(_fields(body, _PROTECTIVE[kind])):
+    if not any(_fields(body)):
         return ""
-    text = json.dumps([*_fields(body, _PROTECTIVE[kind] | _SELECTING)], sort_keys=True)  # encoding reorders the keys
+    text = json.dumps([*_fields(body, _SELECTING)], sort_keys=True)  # encoding reorders the keys
     return blake2b(text.encode(), digest_size=8).hexdigest()
 
 
@@ -45,11 +37,12 @@ def closing(kind: str, rejected: Json, previous: Json) -> Iterator[Json]:
         chains = rejected.get("filter_chains", ())
         yield rejected | {"filter_chains": [_kept_or_closed(one, previous, one) for one in chains]}
         # Envoy may reject the selector of a new chain, or a setting of the listener. The next version has neither.
-        if all(one.get("filters") or _counterpart(one, previous) for one in chains):
+        has_same_settings = _protections(_without_chains(previous)) == _protections(_without_chains(rejected))
+        if has_same_settings and all(one.get("filters") or _counterpart(one, previous) for one in chains):
             kept = previous.get("filter_chains", ())
             wanted = [_counterpart(one, rejected) for one in kept]
             yield previous | {"filter_chains": [_kept_or_closed(old, previous, new) for old, new in zip(kept, wanted)]}
-    yield closed(kind, previous or rejected)
+    yield _accepting_common_callers(previous, rejected) if kind == SECRETS else closed(kind, previous or rejected)
 
 
 def closed(kind: str, body: Json, reason: str = REASON) -> Json:
@@ -64,21 +57,35 @@ def closed(kind: str, body: Json, reason: str = REASON) -> Json:
     return found
 
 
-def suffices(kind: str, previous: Json, wanted: Json) -> bool:
+def suffices(previous: Json, wanted: Json) -> bool:
     """Return whether the previous version of a part of a resource exists, and has the protections of the wanted one."""
-    # As JSON, because a stored version has lists in place of tuples.
-    protections = {json.dumps([*_fields(one, _PROTECTIVE[kind])], sort_keys=True) for one in (previous, wanted)}
-    return bool(previous) and len(protections) == 1
+    return bool(previous) and _protections(previous) == _protections(wanted)
+
+
+def marked_like(previous: Json, wanted: Json) -> Json:
+    """Return a previous version with marks. One that release 0.6.0 stored has none, and gets those of `wanted`."""
+    if any(marked_paths(previous)):
+        return previous
+    names = {path[-1] for path in marked_paths(wanted)}
+    return marked(previous, lambda path, _value: path[-1] in names)
 
 
 def only(body: Json, *names: str) -> Json:
     return {name: value for name, value in body.items() if name in names}
 
 
+def _accepting_common_callers(previous: Json, rejected: Json) -> Json:
+    """Return a validation context that accepts only the callers that both versions list."""
+    before = previous.get("validation_context", {}).get(ACCEPTED, ())
+    common = [one for one in rejected["validation_context"][ACCEPTED] if one in before]
+    secret = previous or rejected
+    return secret | {"validation_context": secret["validation_context"] | {ACCEPTED: common or [_NOBODY]}}
+
+
 def _kept_or_closed(chain: Json, previous: Json, wanted: Json) -> Json:
     """Return the previous version of a filter chain if it protects as `wanted` does, or else one without filters."""
     kept = _counterpart(chain, previous)
-    return kept if wanted.get("filters") and suffices(LISTENERS, kept, wanted) else _selector(chain)
+    return kept if wanted.get("filters") and suffices(kept, wanted) else _selector(chain)
 
 
 def _counterpart(chain: Json, listener: Json) -> Json:
@@ -90,15 +97,22 @@ def _selector(chain: Json) -> Json:
     return only(chain, "name", "filter_chain_match")
 
 
-def _fields(value: object, names: set[str]) -> Iterator[tuple[str, object]]:
-    """Yield the fields with these names, and the typed messages with these names, at any depth."""
+def _protections(body: Json) -> str:
+    return json.dumps([*_fields(body)], sort_keys=True)  # a stored version has lists in place of tuples
+
+
+def _without_chains(listener: Json) -> Json:
+    return {name: value for name, value in listener.items() if name != "filter_chains"}
+
+
+def _fields(value: object, also: Container[str] = ()) -> Iterator[tuple[str, object]]:
+    """Yield the fields that protect, and those whose names are in `also`, at any depth."""
     if isinstance(value, dict):
-        is_named = str(value.get("@type")).rpartition(".")[2] in names
         for name, item in sorted(value.items()):
-            if is_named or name in names:
+            if isinstance(name, Protective) or name in also:
                 yield name, item
             else:
-                yield from _fields(item, names)
+                yield from _fields(item, also)
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _fields(item, names)
+            yield from _fields(item, also)

@@ -70,7 +70,7 @@ def encode(kind: str, body: Json) -> Encoded:
     is_jwt_filter = kind == EXTENSIONS and body["name"].endswith(JWT_SUFFIX)
     flags = "tls_certificate" in body, is_jwt_filter, "validation_context" in body
     encoded = Encoded(_version(body), message.SerializeToString(), *flags, body=body)
-    return encoded.protecting(fallbacks.digest(kind, body))
+    return encoded.protecting(fallbacks.digest(body))
 
 
 def encode_or_reject(key: Key, body: Json) -> Encoded:
@@ -84,7 +84,7 @@ def encode_or_reject(key: Key, body: Json) -> Encoded:
         if (rejected := rejected_parts.probe(key)) is None:
             raise
         encoded = encode(key[0], rejected)._replace(version=_version(body), body=body, encoding_error=str(error)[:500])
-        return encoded.protecting(fallbacks.digest(key[0], body))
+        return encoded.protecting(fallbacks.digest(body))
 
 
 def _version(body: Json) -> str:

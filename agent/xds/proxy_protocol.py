@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from ipaddress import ip_network
 
+from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import Own, extension, regex
 from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PROXY_PROTOCOL_PORTS, PROXY_PROTOCOL_SOURCES
@@ -40,7 +41,7 @@ def guarded(own: Own, config: Json, chains: list[Json]) -> list[Json]:
     ranges = [{"address_prefix": str(one.network_address), "prefix_len": one.prefixlen} for one in networks]
     found = []
     for chain in chains:
-        is_listed = chain.get("filter_chain_match", {}) | {"direct_source_prefix_ranges": ranges}
+        is_listed = chain.get("filter_chain_match", {}) | protective(direct_source_prefix_ranges=ranges)
         found.append(chain | {"filter_chain_match": is_listed})
         found.append(chain | {"filters": [*_refusing(own), *chain["filters"]]} if chain["filters"] else chain)
     return found
@@ -53,7 +54,7 @@ def _refusing(own: Own) -> list[Json]:
     is_refused = {"filter_state": {"key": _REFUSED, "string_match": regex(".+")}}
     rules = {"action": "DENY", "policies": {REASON: {"permissions": [{"any": True}], "principals": [is_refused]}}}
     return [
-        extension("filters.network.set_filter_state.v3.Config", on_new_connection=states),
+        extension("filters.network.set_filter_state.v3.Config", **protective(on_new_connection=states)),
         extension("filters.network.rbac.v3.RBAC", stat_prefix=own.stat("proxy_protocol"), rules=rules),
     ]
 

@@ -129,7 +129,7 @@ class Repair:
         if not reason:
             return wanted
         name = f"the headers, limits or extensions of {owner}"
-        if suffices(ROUTES, previous, wanted):
+        if suffices(previous, wanted):
             self.rejected.append(RejectedPart(name, reason, "their previous version stays in use"))
             return previous
         self.rejected.append(RejectedPart(name, reason, "its requests get 503", True))
@@ -138,7 +138,7 @@ class Repair:
     def _route(self, origin: Origin, reason: str, route: Json, previous: Json) -> list[Json]:
         """Return what replaces a rejected route."""
         name = origin.name
-        if suffices(ROUTES, previous, route) and not self._judge_route(previous):
+        if suffices(previous, route) and not self._judge_route(previous):
             self.rejected.append(RejectedPart(name, reason, "its previous version stays in use"))
             return [previous]
         match = route["match"]
@@ -210,7 +210,7 @@ class Repair:
     def _provider(self, name: str, provider: Json, previous: Json) -> Json:
         if not (reason := self._judge({name: provider})):
             return provider
-        if suffices(EXTENSIONS, previous, provider) and not self._judge({name: previous}):
+        if suffices(previous, provider) and not self._judge({name: previous}):
             self.rejected.append(RejectedPart(provider_label(name), reason, "its previous version stays in use"))
             return previous
         self.rejected.append(RejectedPart(provider_label(name), reason, "its tokens are refused", True))

@@ -127,8 +127,8 @@ def dump(compiled: Compiled) -> Json:
 def _redacted(value: object) -> object:
     if isinstance(value, dict):
         hidden = {key: {"inline_string": "***"} for key in ("private_key", "privateKey", "local_jwks")}
-        return {key: hidden.get(key) or _redacted(one) for key, one in value.items()}
-    return [*map(_redacted, value)] if isinstance(value, list) else value
+        return {str(key): hidden.get(key) or _redacted(one) for key, one in value.items()}
+    return [*map(_redacted, value)] if isinstance(value, list | tuple) else value
 
 
 def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:

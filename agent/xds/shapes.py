@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from rostra.acl.headers import with_ascii_host
 from rostra.agent.xds import defaults, spellings
+from rostra.agent.xds.protections import Protective
 from rostra.agent.xds.traffic import Switchover
 from rostra.connect_proxy.snapshot import Address
 from rostra.mesh import expressions
@@ -176,6 +177,16 @@ class Compiled:
         self.resources[kind, name] = body | {"cluster_name" if kind == ENDPOINTS else "name": name}
         return name
 
+    def also_enforcing(self, key: Key) -> list[Key]:
+        """Return the other resources that enforce the intentions of a secret: RBAC filters, or else their listeners."""
+        if key[0] != SECRETS or key not in self.sources:
+            return []
+        filters = [other for other, source in self.sources.items() if source == self.sources[key] and other != key]
+        if discovered := [other for other in filters if other in self.resources]:
+            return discovered
+        listeners = (other for other in self.resources if other[0] == LISTENERS)
+        return [other for other in listeners if repr(key[1]) in repr(self.resources[other])]
+
     def listener(
         self, name: str, at: Address, chains: list[Json], public: Iterable[Address] = (), /, **more: object
     ) -> str:
@@ -272,7 +283,8 @@ def header_changes(requests: Iterable[Json], responses: Iterable[Json]) -> Json:
             for name, value in change.get(how, {}).items()
             if removed.get(name.lower(), 0) <= i  # Envoy removes before it adds
         ]
-        found[f"{side}_headers_to_remove"] = [name for change in changes for name in change.get("Remove", ())]
+        removal = Protective("request_headers_to_remove") if side == "request" else "response_headers_to_remove"
+        found[removal] = [name for change in changes for name in change.get("Remove", ())]
     return some(**found)
 
 

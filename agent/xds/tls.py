@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 
 from rostra.acl.identity import trust_domain_of
+from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import BY_ADS, SECRETS, Compiled, Own, extension, some, typed
 from rostra.connect_proxy.snapshot import Leaf, Site
 from rostra.mesh.fields import Json
@@ -18,6 +19,8 @@ from rostra.runtime.tls.anchors import anchor, is_self_issued
 from rostra.wire.values.address import is_address
 from rostra.wire.values.ciphers import CIPHERS
 
+#: The field of a validation context that has the accepted identities. Without it, all are accepted.
+ACCEPTED = "match_typed_subject_alt_names"
 INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
 _SNI_BYTES_MAX = 255
 
@@ -66,6 +69,14 @@ def add_trust_domains(
     config = typed("transport_sockets.tls.v3.SPIFFECertValidatorConfig", trust_domains=domains)
     trust = {"custom_validator_config": {"name": "envoy.tls.cert_validator.spiffe", "typed_config": config}}
     return compiled.add(SECRETS, name, {"validation_context": trust | _names("URI", accepted)})
+
+
+def protect_callers(compiled: Compiled, name: str) -> None:
+    """Mark the identities that a validation context accepts as a protection."""
+    body = compiled.resources[SECRETS, name]
+    context = dict(body["validation_context"])
+    accepted = context.pop(ACCEPTED)
+    body["validation_context"] = context | protective(**{ACCEPTED: accepted})
 
 
 def add_certificate(compiled: Compiled, entry: Json) -> Json:
@@ -153,12 +164,12 @@ def from_callers(settings: Json, protocol: str, shown: list[Json], callers: str 
     )
     mutual = dict.fromkeys(strict if callers else (), True)
     socket = extension("transport_sockets.tls.v3.DownstreamTlsContext", common_tls_context=context, **mutual)
-    return {"transport_socket": socket, "transport_socket_connect_timeout": "10s"}
+    return protective(transport_socket=socket) | {"transport_socket_connect_timeout": "10s"}
 
 
 def _upstream(sni: str, **fields: object) -> Json:
     named = some(sni=len(sni.encode()) <= _SNI_BYTES_MAX and sni)
-    return {"transport_socket": extension("transport_sockets.tls.v3.UpstreamTlsContext", **named, **fields)}
+    return protective(transport_socket=extension("transport_sockets.tls.v3.UpstreamTlsContext", **named, **fields))
 
 
 def _names(kind: str, matchers: Iterable[Json]) -> Json:

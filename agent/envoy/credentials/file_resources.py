@@ -175,7 +175,7 @@ def _references(key: Key, body: Json) -> list[_Reference]:
 
 
 def _encode(key: Key, body: Json, versions: list[Version], keys: Mapping[str, str | None]) -> Encoded:
-    protections = fallbacks.digest(key[0], body)  # without the content of files, whose last good version stays in use
+    protections = fallbacks.digest(body)  # without the content of files, whose last good version stays in use
     body = deepcopy(body)
     for reference, version in zip(_references(key, body), versions):
         for data_source, text in zip(reference.data_sources, version.texts):

@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 from rostra.agent.xds.authorization import jwt_rules
 from rostra.agent.xds.authorization.rules import ALL, FILTER, RULE, all_of, any_of, deny_policies, metadata, negated
+from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import extension, header, local_reply, typed
 from rostra.mesh.fields import Json
 
@@ -71,7 +72,7 @@ def per_route(demands: Iterable[Demand]) -> Json:
     for reason, rule in (*_of_requests(distinct), *_of_tokens(distinct)):
         reasons.setdefault(reason, []).append(rule)
     policies = deny_policies((reason, ALL, any_of(rules)) for reason, rules in sorted(reasons.items()))
-    config = {"shadow_rules": policies, "shadow_rules_stat_prefix": _PREFIX}
+    config = protective(shadow_rules=policies) | {"shadow_rules_stat_prefix": _PREFIX}
     return {_NAME: typed("filters.http.rbac.v3.RBACPerRoute", rbac=config)}
 
 

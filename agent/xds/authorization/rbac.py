@@ -35,6 +35,7 @@ from rostra.agent.xds.authorization.rules import (
     metadata,
     negated,
 )
+from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import Compiled, Own, extension, per_route, regex
 from rostra.agent.xds.traffic import Inbound
 from rostra.connect_proxy.snapshot import Site
@@ -187,7 +188,7 @@ def for_demands(demands: list[jwt_reasons.Demand]) -> Json:
 
 def denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
     """Return the `typed_per_filter_config` for deny policies, each given as (name, principal, permission)."""
-    return per_route("filters.http.rbac.v3.RBACPerRoute", rbac={"shadow_rules": deny_policies(policies)})
+    return per_route("filters.http.rbac.v3.RBACPerRoute", rbac=protective(shadow_rules=deny_policies(policies)))
 
 
 def may_fit(match: Json) -> str:

@@ -12,6 +12,7 @@ from rostra.agent.xds import defaults, shapes
 from rostra.agent.xds.authorization import rbac
 from rostra.agent.xds.authorization.rules import FILTER
 from rostra.agent.xds.filters import jwt, limits, older_connections, scripts
+from rostra.agent.xds.protections import protective_filter
 from rostra.agent.xds.shapes import LISTENERS, AppliedExtension, Compiled, duration, extension, some
 from rostra.agent.xds.traffic import Outbound, Traffic
 from rostra.agent.xds.upstreams import clusters, routes
@@ -158,7 +159,7 @@ def _filter(compiled: Compiled, extensions: Extensions, one: Extension, http_sta
         added = _authorization(compiled, one.arguments["Config"], authorizer, cluster, bool(http_stat))
         stat = f"http.{http_stat}." * bool(http_stat) + f"ext_authz.{added['typed_config']['stat_prefix']}"
         compiled.extensions.append(AppliedExtension(one, stat, cluster, has_endpoints))
-        return added
+        return protective_filter(added)
     if not http_stat:
         return None
     if extensions.may_run_scripts:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from rostra.agent.xds.authorization.jwt_reasons import FAILURE_PREFIX
 from rostra.agent.xds.filters import jwt_keys
+from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import BY_ADS, EXTENSIONS, JWT_SUFFIX, ROUTES, Compiled, Key, some, typed
 from rostra.agent.xds.traffic import Entries
 from rostra.mesh.fields import Json
@@ -156,20 +157,21 @@ def _provider(compiled: Compiled, name: str, entry: Json) -> Json:
 
     forwarding = entry.get("Forwarding", {})
     return some(
-        issuer=entry.get("Issuer"),
-        audiences=list(entry.get("Audiences", ())),
+        **protective(issuer=entry.get("Issuer"), audiences=list(entry.get("Audiences", ()))),
         **jwt_keys.source(compiled, name, entry),
-        from_headers=[
-            some(name=one["Name"], value_prefix=prefix)
-            for one in found_in("Header")
-            for prefix in _spellings(one.get("ValuePrefix", ""))
-        ],
-        from_params=[one["Name"] for one in found_in("QueryParam")],
-        from_cookies=[one["Name"] for one in found_in("Cookie")],
+        **protective(
+            from_headers=[
+                some(name=one["Name"], value_prefix=prefix)
+                for one in found_in("Header")
+                for prefix in _spellings(one.get("ValuePrefix", ""))
+            ],
+            from_params=[one["Name"] for one in found_in("QueryParam")],
+            from_cookies=[one["Name"] for one in found_in("Cookie")],
+        ),
         forward=any("Forward" in one for one in found_in("Header")),
-        forward_payload_header=payload_header(entry) and forwarding["HeaderName"],
+        **protective(forward_payload_header=payload_header(entry) and forwarding["HeaderName"]),
         pad_forward_payload_header="PadForwardPayloadHeader" in forwarding,
-        clock_skew_seconds=entry.get("ClockSkewSeconds", 30),
+        **protective(clock_skew_seconds=entry.get("ClockSkewSeconds", 30)),
         jwt_cache_config=some(jwt_cache_size=entry.get("CacheConfig", {}).get("Size")),
         payload_in_metadata=f"jwt_payload_{name}",
         header_in_metadata=f"jwt_header_{name}",

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 
 from rostra.agent.xds import defaults, invalid_matches, tls
 from rostra.agent.xds.filters import key_formats
+from rostra.agent.xds.protections import Protective, protective
 from rostra.agent.xds.shapes import (
     CLUSTERS,
     ENDPOINTS,
@@ -77,11 +78,11 @@ def source(compiled: Compiled, name: str, entry: Json) -> Json:
     for error in key_formats.errors_in(entry):
         field = f"jwt-provider/{entry['Name']}: {dotted(error.path)}"
         compiled.problems.append(invalid_matches.problem(field, error.message, "the provider verifies no token"))
-        return {"local_jwks": {"inline_string": key_formats.NOBODYS}}
+        return protective(local_jwks={"inline_string": key_formats.NOBODYS})
     local = keys.get("Local", {})
     inline = "JWKS" in local and key_formats.local_key_set(local["JWKS"])
     return some(
-        local_jwks=some(inline_string=inline, filename=local.get("Filename")),
+        **protective(local_jwks=some(inline_string=inline, filename=local.get("Filename"))),
         remote_jwks="Remote" in keys and _remote(compiled, name, keys["Remote"]),
     )
 
@@ -113,7 +114,7 @@ def insert_keys(key: Key, body: Json, key_sets: Mapping[str, str | None]) -> Non
             provider.pop("jwt_cache_config", None)  # a cached token would outlast its key
         else:
             del provider["remote_jwks"]
-            provider["local_jwks"] = {"inline_string": keys}
+            provider[Protective("local_jwks")] = {"inline_string": keys}
 
 
 def _trusted(cluster: Json, resources: Mapping[Key, Json]) -> tuple[str, str]:
@@ -179,7 +180,7 @@ def _remote(compiled: Compiled, name: str, remote: Json) -> Json:
         backoff = {"BaseInterval": min(SECOND, backoff["MaxInterval"])} | backoff
     pauses = {key: duration(ns) for key, ns in snake(backoff).items()}
     return some(
-        http_uri={"uri": uri, "cluster": cluster, "timeout": timeout},
+        http_uri=protective(uri=uri) | {"cluster": cluster, "timeout": timeout},
         cache_duration=duration(max(1, remote.get("CacheDuration", 600 * SECOND) // SECOND) * SECOND),
         # Only keys that Envoy fetches in the background stay in use after a failed fetch.
         async_fetch={"fast_listener": True, "failed_refetch_duration": _REFETCH},

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import LISTENERS, ROUTES, SURELY, UNSENT, Compiled, Key, extension, header
 from rostra.mesh.fields import Json
 
@@ -21,12 +22,12 @@ def marking_filter(marks: tuple[str, ...]) -> Json:
     """Return the network filter that marks each new connection."""
     value = {"factory_key": "envoy.string", "format_string": {"text_format_source": {"inline_string": "1"}}}
     states = [{"object_key": mark, **value} for mark in marks]
-    return extension("filters.network.set_filter_state.v3.Config", on_new_connection=states)
+    return extension("filters.network.set_filter_state.v3.Config", **protective(on_new_connection=states))
 
 
 def requiring(table: Json, marks: tuple[str, ...]) -> Json:
     """Return a route configuration that serves only the connections with all of these marks."""
-    is_marked = {"filter_state": [{"key": mark, "string_match": {"exact": "1"}} for mark in marks]}
+    is_marked = protective(filter_state=[{"key": mark, "string_match": {"exact": "1"}} for mark in marks])
     hosts = []
     for host in table.get("virtual_hosts", ()):
         served = [route | {"match": route["match"] | is_marked} for route in host["routes"]]

@@ -10,6 +10,7 @@ import re
 from hashlib import blake2b
 
 from rostra.agent.xds.filters.executable_memory import JIT_OFF
+from rostra.agent.xds.protections import protective_filter
 from rostra.agent.xds.shapes import CLUSTERS, Compiled, extension, typed
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import Extension
@@ -69,7 +70,7 @@ def add_filter(compiled: Compiled, script: Extension) -> Json:
     options = typed(_HTTP_OPTIONS, explicit_http_config={"http_protocol_options": {}}, http_filters=filters)
     cluster = {"type": "STATIC", "typed_extension_protocol_options": {f"envoy.extensions.{_HTTP_OPTIONS}": options}}
     compiled.add(CLUSTERS, name_of(script), cluster)
-    return _lua(loading + _FAIL_CLOSED if script.is_required else loading)
+    return protective_filter(_lua(loading + _FAIL_CLOSED)) if script.is_required else _lua(loading)
 
 
 def load_problem(script: Extension, rejection: str) -> str:

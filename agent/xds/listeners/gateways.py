@@ -15,6 +15,7 @@ from rostra.agent.xds.authorization.rules import ALL, all_of, any_of, denied_by,
 from rostra.agent.xds.filters import forwarded, jwt, limits
 from rostra.agent.xds.listeners import domains, https_redirect
 from rostra.agent.xds.observability import flows
+from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import DENIED, LISTENERS, ORIGIN, ROUTES, SECRETS, UNSENT, Compiled, Origin, some
 from rostra.agent.xds.traffic import Inbound, Outbound
 from rostra.agent.xds.upstreams import routes
@@ -441,10 +442,9 @@ def _of_requests(
         own.config | some(max_request_headers_kb=listener.get("MaxRequestHeadersKB")),
         [*shapes.grpc_stats(listener["Protocol"]), *limits.http_filters(injects_faults=False), *tokens],
         jwt_reasons.replies(401) if verifier else [],
-        early_header_mutation_extensions=early,
+        **protective(early_header_mutation_extensions=early),
         use_remote_address=True,
-        xff_num_trusted_hops=hops,
-        normalize_path=True,
+        **protective(xff_num_trusted_hops=hops, normalize_path=True),
         strip_trailing_host_dot=True,
         **defaults.for_untrusted(own.config),
         **flows.of_requests(compiled.own, listener["Protocol"], is_edge=True, has_jwt_filter=bool(verifier)),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import narrowed, regex
 from rostra.agent.xds.upstreams import routes
 from rostra.mesh.fields import Json
@@ -18,7 +19,7 @@ _ACTION = {"https_redirect": True, "response_code": "PERMANENT_REDIRECT"}
 _ROUTE: Json = {
     "name": "https_redirect",
     "match": {"prefix": "/", "headers": [test | {"invert_match": True} for test in (_IS_HTTPS, _IS_ACME)]},
-    "redirect": _ACTION,
+    **protective(redirect=_ACTION),
 }
 
 

@@ -7,6 +7,7 @@ from rostra.agent.xds.authorization import jwt_reasons, rbac
 from rostra.agent.xds.authorization.rules import FILTER, RULE
 from rostra.agent.xds.filters import jwt, jwt_routes, limits, open_connections
 from rostra.agent.xds.observability import flows
+from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import (
     DENIED,
     EXTENSIONS,
@@ -50,6 +51,8 @@ def secured(compiled: Compiled, inbound: Inbound, roots: tuple[str, ...]) -> Jso
         # A site that is not admitted matches no identity. Its roots serve only to name its refused callers.
         callers = tls.add_trust_domains(compiled, f"site-callers:{inbound.service}", roots, inbound.sites, accepted)
     compiled.sources[SECRETS, callers] = f"service-intentions/{inbound.service}"
+    if inbound.protocol == "tcp":  # routes enforce the intentions of requests, whatever Envoy rejects
+        tls.protect_callers(compiled, callers)
     shown = [tls.secret(tls.leaf_name(own, inbound.service))]
     return tls.from_callers(own.mesh.get("TLS", {}).get("Incoming", {}), inbound.protocol, shown, callers)
 
@@ -110,13 +113,14 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
     named = compiled.add(ROUTES, name, {"virtual_hosts": [host], "request_headers_to_remove": [*limits.OWN_HEADERS]})
     tells = "SanitizeXForwardedClientCert" not in http
     plain = http.get("Incoming", {}).get("RequestNormalization", {})
-    underscores = some(headers_with_underscores_action=plain.get("HeadersWithUnderscoresAction"))
+    underscores = some(**protective(headers_with_underscores_action=plain.get("HeadersWithUnderscoresAction")))
     bridge = [extension("filters.http.grpc_http1_bridge.v3.Config")] if inbound.protocol == "grpc" else []
     policy = [
         *verifying,
         *rbac.http_filters(compiled.own, inbound, has_jwt_filter=bool(verifying)),
         *limits.http_filters(),
     ]
+    early = limits.early_headers("%DOWNSTREAM_PEER_URI_SAN%", has_jwt_filter=bool(verifying))
     return shapes.http_proxy(
         compiled.own.stat(name),
         named,
@@ -125,14 +129,14 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
         [*jwt_reasons.replies(403, _DENYING_RULE), *_REPLIES] if verifying else _REPLIES,
         {"suppress_envoy_headers": True},  # the caller's Envoy would only replace them
         allows_resets=compiled.own.allows_resets,
-        early_header_mutation_extensions=limits.early_headers(
-            "%DOWNSTREAM_PEER_URI_SAN%", has_jwt_filter=bool(verifying)
-        ),
+        **protective(early_header_mutation_extensions=early),
         forward_client_cert_details=tells and "SANITIZE_SET",
         set_current_client_cert_details=tells and {"uri": True},
-        normalize_path="InsecureDisablePathNormalization" not in plain,
-        merge_slashes="MergeSlashes" in plain,
-        path_with_escaped_slashes_action=plain.get("PathWithEscapedSlashesAction"),
+        **protective(
+            normalize_path="InsecureDisablePathNormalization" not in plain,
+            merge_slashes="MergeSlashes" in plain,
+            path_with_escaped_slashes_action=plain.get("PathWithEscapedSlashesAction"),
+        ),
         **defaults.for_inbound(config, inbound.protocol, underscores),
         **flows.of_requests(compiled.own, inbound.protocol, inbound.service, has_jwt_filter=bool(verifying)),
     )

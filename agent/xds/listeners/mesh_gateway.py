@@ -13,6 +13,7 @@ from ipaddress import ip_network
 
 from rostra.agent.xds import defaults, shapes
 from rostra.agent.xds.chain_matchers import SERVER_NAME, SOURCE, by_pattern, use
+from rostra.agent.xds.protections import Protective, protective
 from rostra.agent.xds.shapes import Compiled, extension, some
 from rostra.agent.xds.upstreams import attempts, clusters, remote
 from rostra.connect_proxy.gateway.liveness import KEEPALIVE
@@ -65,7 +66,7 @@ def _add_servers(compiled: Compiled, servers: tuple[Endpoint, ...], timeout_ms: 
     plain = extension("transport_sockets.raw_buffer.v3.RawBuffer")
     message = "transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport"
     transport = extension(message, config={"version": "V1"}, transport_socket=plain)
-    compiled.resources[shapes.CLUSTERS, compiled.own.scope + _SERVERS]["transport_socket"] = transport
+    compiled.resources[shapes.CLUSTERS, compiled.own.scope + _SERVERS][Protective("transport_socket")] = transport
 
 
 def _ejection() -> Json:
@@ -115,5 +116,6 @@ def _to_sites(sites: _Chains, local_sources: tuple[str, ...]) -> Json:
     ranges = [{"address_prefix": str(one.network_address), "prefix_len": one.prefixlen} for one in networks]
     by_site = {"matcher": {"matcher_list": {"matchers": [by_name(suffix) for suffix, _ in sites]}}}
     local = {"@type": "type.googleapis.com/xds.type.matcher.v3.IPMatcher"}
-    custom = {"name": "local", "typed_config": local | {"range_matchers": [{"ranges": ranges, "on_match": by_site}]}}
+    from_here = protective(ranges=ranges) | {"on_match": by_site}
+    custom = {"name": "local", "typed_config": local | {"range_matchers": [from_here]}}
     return {"matcher_tree": {"input": SOURCE, "custom_match": custom}}

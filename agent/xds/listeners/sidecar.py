@@ -11,6 +11,7 @@ from rostra.agent.xds.chain_matchers import selecting
 from rostra.agent.xds.filters import application_probe
 from rostra.agent.xds.listeners import destinations, inbound
 from rostra.agent.xds.observability import flows
+from rostra.agent.xds.protections import of_hatch, protective
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Compiled, duration, extension
 from rostra.agent.xds.traffic import Inbound, Outbound
 from rostra.agent.xds.upstreams import attempts, clusters, routes
@@ -44,7 +45,7 @@ def add_public(
     if not config.keys() & {"envoy_local_cluster_json", "envoy_public_listener_json"}:
         compiled.public_refusal = "; ".join(compiled.problems[known:])  # Envoy may not dial the application
     for hatch in config.get("envoy_local_cluster_json", ()):
-        compiled.add(CLUSTERS, "local_app", hatch)
+        compiled.add(CLUSTERS, "local_app", of_hatch(hatch))
     for hatch in config.get("envoy_public_listener_json", ()):
         _add_guarded(compiled, hatch, secured, rbac.of_connections(compiled.own, own))
         return
@@ -114,7 +115,7 @@ def add_exposed(compiled: Compiled, paths: tuple[Json, ...], at: Address, local:
     only = shapes.http_proxy(compiled.own.stat(stat), named, {}, **defaults.for_untrusted({}))
     del only["typed_config"]["upgrade_configs"]  # after an upgrade Envoy would relay requests for any path
     sources = [{"address_prefix": one, "prefix_len": 128 if ":" in one else 32} for one in paths[0].get("sources", ())]
-    match = shapes.some(source_prefix_ranges=sources)
+    match = shapes.some(**protective(source_prefix_ranges=sources))
     compiled.listener(f"exposed_path_{name}", at, [{"filters": [only]} | shapes.some(filter_chain_match=match)], [at])
 
 
@@ -127,7 +128,7 @@ def add_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> None:
     chains = [{"filters": [_to_upstream(compiled, outbound, config)]}]
     compiled.drains = outbound.drained is not None
     if hatches := outbound.config.get("envoy_listener_json"):
-        compiled.add(LISTENERS, hatches[0].get("name", name), hatches[0])
+        compiled.add(LISTENERS, hatches[0].get("name", name), of_hatch(hatches[0]))
     elif at := outbound.bind or outbound.drained:
         compiled.listener(name, at, chains, **_balance(outbound.config, "outbound"), **compiled.movable(at))
 
@@ -202,7 +203,7 @@ def _add_guarded(compiled: Compiled, hatch: Json, secured: Json, intentions: Jso
     listener["filter_chains"] = [*map(guarded, listener.get("filter_chains", ()))]
     if "default_filter_chain" in listener:
         listener["default_filter_chain"] = guarded(listener["default_filter_chain"])
-    compiled.add(LISTENERS, listener.get("name", "public_listener"), listener)
+    compiled.add(LISTENERS, listener.get("name", "public_listener"), of_hatch(listener))
 
 
 def _balance(config: Json, direction: str) -> Json:

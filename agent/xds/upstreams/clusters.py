@@ -12,6 +12,7 @@ from itertools import groupby
 from rostra.acl.identity import ServiceIdentity
 from rostra.agent.xds import defaults, tls
 from rostra.agent.xds.observability import flows
+from rostra.agent.xds.protections import of_hatch
 from rostra.agent.xds.shapes import (
     BY_ADS,
     CLUSTERS,
@@ -101,7 +102,7 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
         return compiled.own.scope + name
     for hatch in outbound.config.get("envoy_cluster_json", ()):
         if len(outbound.chain["Targets"]) == 1:
-            return compiled.add(CLUSTERS, hatch.get("name", name), hatch | _to_target(compiled, targets[0]))
+            return compiled.add(CLUSTERS, hatch.get("name", name), of_hatch(hatch | _to_target(compiled, targets[0])))
         compiled.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets")
     timeout_ns = parse_duration(node["Resolver"]["ConnectTimeout"])
     settings: Json = {"connect_timeout": duration(timeout_ns)}

@@ -76,6 +76,7 @@ class Site:
             route("www", rule("/"), rule("/staff", "first"), rule("/later.*", match="regex")),
             route("shop", rule("/")),
             intentions("api", web=[permission("allow", PathPrefix="/")], batch="allow", edge="allow"),
+            intentions("db", any="deny", web="allow"),
         )
         serve(agent, "api", stack.enter_context(closing(App(host, "api"))))
         database = stack.enter_context(closing(EchoServer(host, "db")))
@@ -200,7 +201,8 @@ def test_rejections_of_every_type_fail_no_other_call_through_reloads_and_restart
         "the rejected provider": (site.get(site.edge, "/new", host="shop.test", authorization=TOKEN), 401),
     }
     site.wait_until_serving()
-    eventually("the servers know", lambda: site.refusing_proxies() == {"edge", "api-sidecar-proxy"}, WAIT_S)
+    refusing = {"edge", "api-sidecar-proxy", "db-sidecar-proxy"}
+    eventually("the servers know", lambda: site.refusing_proxies() == refusing, WAIT_S)
 
     # This connection keeps a draining process, which acknowledges every listener without loading it.
     with site.without_wrong_results(), closing(http.client.HTTPConnection(*site.edge)) as idle:
@@ -222,6 +224,28 @@ def test_rejections_of_every_type_fail_no_other_call_through_reloads_and_restart
     site.start_unit()
     site.wait_until_serving()
     site.reports(*diagnostics)
+
+
+def test_tcp_service_refuses_a_denied_caller_even_if_both_of_its_checks_are_rejected(site):
+    def change(*diagnostics, **sources):
+        write(site.agent, intentions("db", any="deny", **sources))
+        site.reports(*diagnostics)
+
+    def reaches_db():
+        return outcome(partial(heard, site.database)) == b"db"
+
+    change()
+    eventually("nobody is allowed", lambda: not reaches_db(), WAIT_S)
+    write(site.agent, intentions("db", any="allow"))
+    eventually("all are allowed", reaches_db, WAIT_S)
+    with site.without_wrong_results():
+        change("the secret callers:db", web="allow", poison="allow")
+
+    change("the extension public_listener", "the affected traffic is refused", poison="allow", unmatchable="allow")
+    eventually("web is refused", lambda: not reaches_db(), WAIT_S)
+
+    change(web="allow", poison="allow")
+    eventually("the RBAC filter decides again", reaches_db, WAIT_S)
 
 
 @pytest.mark.long

@@ -9,6 +9,7 @@ import jwt
 import pytest
 
 from rostra.agent.xds.program import find_envoy
+from tests.support.mesh.extensions import is_unanswered
 from tests.support.mesh_entries import all_http, entry, intentions, permission
 from tests.support.processes import REPO, eventually, free_port, new_host
 from tests.support.traffic import (
@@ -238,3 +239,34 @@ def test_rejected_permissions_deny_their_caller_on_an_open_connection(site, proc
         write(site.agent, intentions("api", web=[permission("deny", PathRegex=f"/|{TOO_LARGE}")]))
         eventually("it is denied", lambda: "Envoy rejected" in str(ask(connection).headers["x-rostra-denied"]))
     reaches(site.edge, "api")
+
+
+@pytest.mark.parametrize("is_required", [True, False])
+def test_rejected_listener_keeps_its_previous_script_only_if_that_is_optional(site, is_required):
+    def configure(paths, **settings):
+        source = f"""function envoy_on_request(handle)
+          if string.find("{paths}", handle:headers():get(":path"), 1, true) then
+            handle:respond({{[":status"] = "403"}}, "")
+          end
+        end"""
+        arguments = {"ProxyType": "api-gateway", "Listener": "outbound", "Script": source}
+        script = {"Name": "builtin/lua", "Required": is_required, "Arguments": arguments}
+        listener = {"Name": "http", "Protocol": "http", "Port": site.edge[1], **settings}
+        defaults = entry("service-defaults", "edge", EnvoyExtensions=[script])
+        write(site.agent, defaults, entry("api-gateway", "edge", Listeners=listener))
+
+    reaches(site.edge, "api", path="/c")  # the script of an earlier test is gone
+    configure("/a")
+    reaches(site.edge, 403, path="/a")
+    configure("/a", MaxRequestHeadersKB=77)
+    reports(site, "edge", "the listener")
+    reaches(site.edge, "api", path="/c")
+
+    configure("/a /c", MaxRequestHeadersKB=77)
+    if is_required:
+        eventually("the listener is closed", lambda: is_unanswered(site.edge))
+        reports(site, "edge", "the affected traffic is refused")
+    else:
+        reaches(site.edge, 403, path="/a")
+    configure("/a /c")
+    reaches(site.edge, 403, path="/c")

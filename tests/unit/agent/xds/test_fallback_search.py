@@ -8,12 +8,13 @@ from rostra.agent.xds import protos
 from rostra.agent.xds.authorization import rbac
 from rostra.agent.xds.authorization.rules import ALL, FILTER, all_of, negated
 from rostra.agent.xds.fallback_search import Search
+from rostra.agent.xds.protections import protective
 from rostra.agent.xds.session import Encoded
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, Origin, regex, tcp_proxy
 from rostra.agent.xds.upstreams import routes
 
 NEEDS_JWT = {"typed_per_filter_config": rbac.denying([("no valid token", ALL, ALL)])}
-TLS = {"transport_socket": {"name": "tls"}}
+TLS = protective(transport_socket={"name": "tls"})
 
 
 class Envoy:

@@ -18,6 +18,7 @@ from rostra.acl.permission import HttpIntention
 from rostra.agent.xds import protos
 from rostra.agent.xds.authorization import rbac
 from rostra.agent.xds.filters import limits
+from rostra.agent.xds.protections import marked, marked_paths
 from rostra.agent.xds.resources import Compiler, dump
 from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, SECRETS, Compiled, Own, header_changes, path_test
 from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Traffic
@@ -245,3 +246,13 @@ def test_handshake_refuses_a_source_with_a_long_name_in_another_script() -> None
     matches = re2.compile(matcher["safe_regex"]["regex"]).fullmatch
     uris = ["spiffe://td/ns/default/dc/dc1/svc/" + "%D1%8F" * count for count in (252, 253, 254)]
     assert [bool(matches(uri)) for uri in uris] == [True, False, True]
+
+
+@pytest.mark.parametrize("kind", ["connect-proxy", "api-gateway", "ingress-gateway", "terminating-gateway"])
+def test_protections_keep_their_marks_through_all_steps_of_the_compiler(kind: str) -> None:
+    names = {"transport_socket", "normalize_path", "early_header_mutation_extensions", "issuer", "local_jwks", "uri"}
+    traffic = traffic_of(kind)._replace(connections_log="log", flow_log="flows")
+    made = Compiler().compile(replace(SNAPSHOT, service=traffic.own.service), traffic)
+    bodies = {name: body for (its, name), body in made.resources.items() if its != SECRETS}
+    expected = marked(bodies, lambda path, value: path[-1] in names and value is not True)
+    assert [*marked_paths(bodies)] == [*marked_paths(expected)] != []
