@@ -515,7 +515,8 @@ class ServerLink(ServerRequests):
         while not lost.is_set():
             self._end_overdue()
             asked = self._loop.time()
-            timeout_s = LOCAL_PING_TIMEOUT_S if address.path else PING_TIMEOUT_S + patience_s(self.contact.fleet())
+            is_patient = self._is_patient_with(address)
+            timeout_s = LOCAL_PING_TIMEOUT_S if is_patient else PING_TIMEOUT_S + patience_s(self.contact.fleet())
             timeout_s = max(timeout_s - postponed_s, timeout_s / 2)  # a keepalive must not delay the failover
             try:
                 async with asyncio.timeout(timeout_s):
@@ -556,13 +557,20 @@ class ServerLink(ServerRequests):
 
     async def _ping(self, client: RpcClient, address: ServerAddress) -> Any:
         """Return the fields of `server/rpc/ping.py`. An older server omits the last one or two."""
-        if not address.path:
+        if not self._is_patient_with(address):
             return await client.call("ping", True, True)
-        timer = self._loop.call_later(CURRENT_S, self._suspect, address, "its process does not respond")
+        timer = self._loop.call_later(CURRENT_S, self._suspect, address, "it does not respond")
         try:
             return await client.call("ping", True, True)
         finally:
             timer.cancel()
+
+    def _is_patient_with(self, address: ServerAddress) -> bool:
+        """Return whether a late ping only makes the server suspect, so that the agent stays until it has a better one.
+
+        That holds for this host's server, and while it is sick for the others: the cause may be this host's network.
+        """
+        return bool(address.path) or (self._has_own_server and not self.has_own_server_exited)
 
     def _examine(self, address: ServerAddress, known_leader: bool, age_s: float, *, is_applying: bool) -> None:
         """Decide whether the server is suspect. A large write has a grace period, because all must apply it."""

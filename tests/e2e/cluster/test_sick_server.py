@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from contextlib import ExitStack
 
 import pytest
 
 from rostra.agent.cluster.membership.join import discover
 from rostra.runtime.tls.identity import NodeIdentity
 from tests.support.processes import Agent, ProcessCluster, Processes, dig_short, eventually, send
+from tests.support.repeating import repeating
 from tests.support.slow_sync import SlowSync, compiled
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.e2e, pytest.mark.alone]
@@ -79,3 +81,33 @@ def test_agents_leave_a_sick_follower_and_no_read_fails(processes: Processes, il
 
     eventually("the return to its own server", lambda: server_of(sick) == sick.name, 60)
     assert not [line for line in leader.process.lines if "node failed" in line]
+
+
+def test_open_pages_of_the_web_ui_do_not_keep_an_agent_at_a_sick_server(processes: Processes) -> None:
+    library = compiled(processes.directory) or pytest.skip("needs a C compiler")
+    disks = {name: SlowSync(library, processes.directory / f"{name}.disk") for name in SERVERS}
+    cluster = ProcessCluster(processes, SERVERS, ["c1"])
+    for name, disk in disks.items():
+        cluster.start(name, env=disk.env)
+    cluster.start("c1")
+    cluster.wait_until_healthy()
+    client = cluster.agents["c1"]
+    sick = cluster.agents[server_of(client)]
+    leader = cluster.others(sick)[0]
+    cluster.lead(leader.name)
+    statuses: list[int] = []
+
+    def poll() -> None:
+        statuses.append(client.api.get("/v1/rostra/timeline?since=1h&limit=200").status)
+
+    with ExitStack() as stack:
+        for _ in range(4):
+            stack.enter_context(repeating(poll, pause_s=0.1))
+        stack.callback(disks[sick.name].normal)
+        disks[sick.name].slow(3 * HUNG_MS)
+        for key in "abc":
+            assert leader.api.write_key(f"large/{key}", "x" * 300_000)
+        assert leader.api.write_key("key", "new")
+        assert client.api.keys("key") == {"key": "new"}
+        assert server_of(client) != sick.name
+    assert set(statuses) == {200}

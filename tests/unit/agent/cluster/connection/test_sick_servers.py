@@ -324,3 +324,19 @@ async def test_agent_returns_at_once_if_only_its_own_server_is_current(
     for other in site.servers[1:]:
         other.sicken(BEHIND)
     await site.uses("a")
+
+
+async def test_late_pings_do_not_send_the_agent_back_to_its_sick_server(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_link, "PING_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(server_link, "LOCAL_PING_TIMEOUT_S", 3600)
+    await site.start_agent(is_server=True)
+    site.servers[0].sicken(BEHIND)
+    await site.uses("b")
+    site.servers[2].sicken(BEHIND)
+    site.servers[1].sicken(None)
+    await eventually(lambda: site.servers[2].connections >= 3)
+    assert site.link.reconnects == 2
+    site.servers[2].recover()
+    await site.uses("c")
