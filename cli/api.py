@@ -14,7 +14,7 @@ import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from http.client import HTTPConnection, HTTPException, HTTPResponse
+from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from typing import IO, Any, NamedTuple
 from urllib.parse import quote, urlencode
 
@@ -322,6 +322,11 @@ class Client:
             return f"cannot reach {where}: {_reason(error)}. {advice}"
         if isinstance(error, TimeoutError):
             return f"{where} did not respond in time; give another address with {self.address_hint}"
+        if isinstance(error, IncompleteRead):
+            return (
+                f"{where} cut off its response, for example because it stopped or changed its server."
+                " Its log has the reason; repeat the command"
+            )
         if isinstance(error, socket.gaierror):
             return f"cannot find {where}: unknown host name; see {self.address_hint}"
         if "SSL" in type(error).__name__:

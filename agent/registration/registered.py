@@ -117,7 +117,11 @@ class LocalCheck(Struct, eq=False):
         if self.flaps.status != row.status:
             row = row._replace(status=self.flaps.status, output="")
         kept: dict[str, object] = {
-            name: getattr(row, name) for name in ("id", "service_id", "type", "status", "output")
+            "id": row.id,
+            "service_id": row.service_id,
+            "type": row.type,
+            "status": row.status,
+            "output": row.output,
         }
         if self.ttl is not None and row.status != CRITICAL:
             kept["expires_at"] = wall + self.ttl.ttl_s

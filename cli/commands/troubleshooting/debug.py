@@ -56,7 +56,10 @@ def _debug(call: Call) -> int:
     for page in dict.fromkeys(page for target, page in _PAGES.items() if target in targets):
         keep(f"{page}.json", _page(call, page))
     if call["state"]:
+        missing_before = missing
         keep("state.snap", client.follow(path("snapshot")))
+        if missing > missing_before:  # a part of a snapshot is of no use
+            (directory / "state.snap").unlink()
     until = time.monotonic() + seconds
     stopped = threading.Event()
     with ThreadPoolExecutor(1) as pool:

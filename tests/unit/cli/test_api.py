@@ -138,3 +138,17 @@ def test_response_that_is_not_from_an_agent_is_detected(rostra_cli: Any, agent: 
 def test_an_address_without_a_port_is_told_which_port_agents_use(rostra_cli: Any) -> None:
     done = rostra_cli("members", "-http-addr=127.0.23.11")
     assert "127.0.23.11, port 80: connection refused; agents use 8500" in done.err
+
+
+def test_snapshot_that_is_cut_off_is_explained_and_leaves_no_file(rostra_cli: Any, tmp_path: Path) -> None:
+    class CutOff(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n\x1f\x8b\r\n")
+
+    saved = tmp_path / "saved"
+    saved.mkdir()
+    with ThreadingUnixStreamServer(str(tmp_path / "s"), CutOff) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        result = rostra_cli("snapshot", "save", f"-http-addr=unix://{tmp_path}/s", str(saved / "a.snap"))
+    assert "cut off its response" in result.err
+    assert list(saved.iterdir()) == []
