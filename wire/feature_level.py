@@ -71,7 +71,12 @@ from typing import Any, NamedTuple
 #:    A restore keeps the catalog rows that agents own, and settles generated tokens at once.
 #: 10:
 #:    The commands `failure.*`, and a member's `session_failure_timeout_ms`.
-LEVEL = 10
+#: 11:
+#:    The table of closed locks, the commands `lock.*`, and `silence_ms` of `session.expire`.
+#:    A restore closes the locks that change their holder, and keeps the sessions of failed nodes.
+#:    The removal of a member with a raised `session_failure_timeout` ends its sessions first.
+#:    The barrier mode "lease".
+LEVEL = 11
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
 #: The lowest value of `max_feature_level`. Tests roll back to every kept release from this level on.

@@ -13,3 +13,16 @@ class Outcome(Protocol):
 
     def set_result(self, result: Any, /) -> None: ...
     def set_exception(self, error: Exception, /) -> None: ...
+
+
+class Ignored:
+    """The outcome of a request whose result nobody needs."""
+
+    def done(self) -> bool:
+        return False
+
+    def set_result(self, result: object) -> None:
+        """Drop the result."""
+
+    def set_exception(self, error: Exception) -> None:
+        """Drop the error."""

@@ -12,7 +12,7 @@ from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.errors import HttpError, write
-from rostra.agent.http.kv_requests import answer_key, answer_listing, answer_tree, write_key
+from rostra.agent.http.kv_requests import answer_listing, answer_tree, write_key
 from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.reading.plain_read import PlainRead
 from rostra.agent.http.routing import Request, Response, Route, json_response
@@ -51,7 +51,7 @@ async def read(request: Request, agent: Agent) -> Response:
     key = request.require("key", "Missing key name")
     if query.has("why"):
         return await why(request, agent, key)
-    return await answer_key(request, agent, _RAW_KEY if query.has("raw") else _KEY, key)
+    return await request.reads.answer_plain(_RAW_KEY if query.has("raw") else _KEY, key)
 
 
 async def put(request: Request, agent: Agent) -> Response:

@@ -21,6 +21,7 @@ _REASONS = {
     "check-critical": "the session relied on check {about!r}, which became critical",
     "check-gone": "the session relied on check {about!r}, which was deregistered",
     "node-gone": "the session's node was deregistered",
+    "restored": "a snapshot was restored",
 }
 
 

@@ -82,9 +82,9 @@ async def create(request: Request, agent: Agent) -> Response:
 
 
 def _note_node(agent: Agent, node_name: str) -> None:
-    """Keep the default deadline for lock holders if a session is not one of this node, whose timeout may be longer."""
-    is_own = not agent.is_remote and node_name.lower() == agent.node_name.lower()
-    if is_own or agent.config.session_failure_timeout_s <= SESSION_FAILURE_DEFAULT_S:
+    """Keep the default lease for lock holders if a session is not one of this node, whose timeout may be longer."""
+    is_own = node_name.lower() == agent.node_name.lower()
+    if is_own or agent.is_remote or agent.config.session_failure_timeout_s <= SESSION_FAILURE_DEFAULT_S:
         return
     agent.contact.has_foreign_sessions = True
     conditions.report(

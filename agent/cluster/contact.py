@@ -6,6 +6,7 @@ from left to right, and a ping that reports a leader leads from any of them to `
     CURRENT --> FAILING_OVER --> CUT_OFF --> OUTAGE --> LONG_OUTAGE
 
 Whether a new connection may undo results that the agent has already seen is a separate matter: see `server_lag.py`.
+So is the deadline of lock holders, which trusts no ping: see `lease.py`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Callable
 from enum import IntEnum
 
 from rostra.wire.conventions.jitter import patience_s, spread_s
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
+from rostra.wire.conventions.lock_timing import lease_s
 
 # -- The thresholds, in ascending order ---------------------------------------------------------------------------
 
@@ -27,7 +28,7 @@ PROBE_S = 0.5
 PING_EVERY_S = 0.5
 #: With PING_EVERY_S, how long a network failure can go unnoticed. Writes must work again 1.5 s after it.
 PING_TIMEOUT_S = 0.75
-#: The lock deadline of a new agent. With 9 s before a crash and three retries of the holder, it totals 13 s.
+#: How long lock holders wait for a new agent's first lease. The previous agent's may have been about to expire.
 FIRST_CONTACT_S = 1.0
 #: The agent moves only to a server that answers a read barrier in this time.
 BETTER_S = 1.0
@@ -49,17 +50,10 @@ LOCAL_PING_TIMEOUT_S = 5.0
 ELECTION_MAX_S = 6.5
 #: Consul's rpc_hold_timeout: how long a request waits for a server that can answer it.
 HOLD_S = 7.0
-#: The requests of lock holders fail after this time without a leader. A holder survives 6 s without packets and the
-#: reconnection. It then needs 3 s to give up and 5 s to stop its program, which must end before its lock is free.
-LOCK_DEADLINE_S = 9.0
 #: The start of `LONG_OUTAGE`. No request waits this long.
 LONG_OUTAGE_S = 10.0
 #: How long this host's server must be current again before its agent returns. A sick server has good moments too.
 RECOVERED_S = 10.0
-#: The watchdog of an agent with lock holders. The servers take 5 s longer to fail a frozen agent than a silent host.
-FROZEN_S = 14.0
-#: After this time without a leader, every holder has given up or has lost its lock.
-LOCK_FREE_S = 19.0
 #: For so long, a server that the agent has left is tried after the others.
 DISTRUST_S = 600.0
 
@@ -99,7 +93,9 @@ class Contact:
         self.has_foreign_sessions = False
         #: Called at each event that ends the phase `CURRENT`, or leads further from it.
         self.on_loss: Callable[[], None] = lambda: None
-        self._clock = clock
+        #: Called before each ping.
+        self.on_ping: list[Callable[[], None]] = []
+        self.now = clock
         self._is_server = is_server
         self._raft_multiplier = raft_multiplier
         self._least_phase = Phase.FAILING_OVER  # what the events imply; time alone can lead further
@@ -117,7 +113,7 @@ class Contact:
 
     def leader_reported(self, ago_s: float = 0.0) -> None:
         """Record that the connected server had a leader `ago_s` seconds ago."""
-        at = self._clock() - ago_s
+        at = self.now() - ago_s
         if at - self._leader_at > LONG_OUTAGE_S:
             self._outage_ended_at = at
         self._leader_at = max(self._leader_at, at)
@@ -153,31 +149,16 @@ class Contact:
 
     def without_leader_s(self) -> float:
         """Return the seconds since this agent started, or last heard from a server that had a leader."""
-        return self._clock() - self._leader_at
+        return self.now() - self._leader_at
 
     def since_outage_s(self) -> float:
         """Return the seconds since the last long outage: 0 during one, and infinity if there was none."""
-        return 0.0 if self.without_leader_s() > LONG_OUTAGE_S else self._clock() - self._outage_ended_at
+        return 0.0 if self.without_leader_s() > LONG_OUTAGE_S else self.now() - self._outage_ended_at
 
-    def is_past_lock_deadline(self, *, is_start_expected: bool) -> bool:
-        """Return whether the requests of lock holders must fail. Only time counts, as it does at the servers.
-
-        Their clock does not restart with the agent, unless they expect its start (`agent/restarts.py`).
-        """
-        is_counted_alike = self.has_reached_leader or is_start_expected
-        return self.without_leader_s() >= (LOCK_DEADLINE_S + self._extra_s() if is_counted_alike else FIRST_CONTACT_S)
-
-    def is_within_raised_lock_deadline(self) -> bool:
-        """Return whether the agent has no leader, and a raised `session_failure_timeout` still protects its locks."""
-        is_waiting = self.phase is not Phase.CURRENT and self._extra_s() > 0
-        return is_waiting and not self.is_past_lock_deadline(is_start_expected=False)
-
-    def have_holders_stopped(self) -> bool:
-        return self.without_leader_s() >= LOCK_FREE_S + self._extra_s()
-
-    def _extra_s(self) -> float:
-        """Return how much longer than by default the servers keep the sessions of this agent's clients."""
-        return 0.0 if self.has_foreign_sessions else max(0.0, self.session_timeout_s - SESSION_FAILURE_DEFAULT_S)
+    @property
+    def lease_s(self) -> float:
+        """The duration of the lease of lock holders in this datacenter."""
+        return lease_s(0.0 if self.has_foreign_sessions else self.session_timeout_s)
 
     def _election_s(self) -> float:
         fleet = self.fleet()

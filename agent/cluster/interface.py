@@ -131,6 +131,9 @@ class Servers(Protocol):
         Concurrent callers share one round trip, but a caller never shares a round trip that began before its call.
         """
 
+    def lease_barrier(self) -> Awaitable[Barrier]:
+        """Send a default barrier of its own, which the server may delay briefly to share it. Raises RostraError."""
+
     def barrier_now(self, mode: Mode, *, only_permissions: bool = False) -> Barrier | None:
         """Return a barrier without asking a server, or None if the caller must await `barrier`.
 

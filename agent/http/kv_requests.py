@@ -1,7 +1,6 @@
 """Runs the reads and writes of `/v1/kv/`, with the bookkeeping that only keys need.
 
-- During an outage, `blocking/lock_clients.py` fails the requests that may concern a lock. It must know the keys that
-  each request reads, and the locks that clients have tried to acquire.
+- `blocking/lock_clients.py` must know the locks that clients have tried to acquire.
 - A blocking query of an empty listing follows the rule in `agent/cluster/caching/listing_indexes.py`.
 """
 
@@ -15,23 +14,16 @@ from rostra.agent.http.errors import write
 from rostra.agent.http.reading.plain_read import PlainRead
 from rostra.agent.http.reading.reads import Stage
 from rostra.agent.http.routing import Request, Response
-from rostra.server.state.key_value.kv import GetKey, KeyNames, ListKeys, SetKey
+from rostra.server.state.key_value.kv import KeyNames, ListKeys, SetKey
 from rostra.wire.errors import RostraError
 
 _WATCH_START_S = 1.0
-
-
-async def answer_key(request: Request, agent: Agent, plain: PlainRead, key: str) -> Response:
-    """Respond with one key, as `plain` declares."""
-    request.key_read = agent.results, GetKey(key)
-    return await request.reads.answer_plain(plain, key)
 
 
 async def answer_tree(request: Request, agent: Agent, prefix: str, view: Rendering) -> Response:
     """Respond with all keys that have this prefix, or with a 404 if there are none."""
     if request.blocks:
         return await answer_listing(request, agent, ListKeys(prefix), view, missing="")
-    request.key_read = agent.results, ListKeys(prefix)
     plain = PlainRead(ListKeys, view, missing="", on_missing=agent.listing_indexes.discard)
     return await request.reads.answer_plain(plain, prefix)
 
@@ -40,7 +32,6 @@ async def answer_listing(
     request: Request, agent: Agent, listing: ListKeys | KeyNames, view: Rendering, *, missing: str | None
 ) -> Response:
     """Respond with a listing, like `Reads.answer`. If it is empty, a higher index ends a blocking query."""
-    request.key_read = agent.results, listing
     reads = request.reads
     given = reads.options.index
     if given and reads.stage is Stage.ARRIVED:

@@ -28,8 +28,6 @@ from rostra.wire.errors import BadRequest
 from rostra.wire.values.address import unmapped
 
 if TYPE_CHECKING:
-    from rostra.agent.cluster.caching.cache import Results
-    from rostra.agent.cluster.caching.known_locks import KeyQuery
     from rostra.agent.context import Agent
     from rostra.agent.http.reading.reads import Reads
 
@@ -278,7 +276,6 @@ class Request:
     revoked: str = ""  # what this write may have taken away, see revocations.py
     large_reads: Any = None  # the `LargeReads` in which it waits if its result is large
     connection: Any = None  # the `Connection` on which it arrived
-    key_read: tuple[Results, KeyQuery] | None = None  # what a read of keys depends on, see lock_clients.py
     source: Any = None  # the `StoredSource` while the handler reads from it, see offline_reads.py
     last_query: Any = None  # the query that the handler began last
     is_stored: bool = False  # the stored state has an answer

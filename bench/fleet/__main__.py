@@ -36,6 +36,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "kill-server": {},
     "kill-leader": {},
     "sick-server": {"agents": 1000, "watch_s": 40.0},
+    "leases": {"agents": 1000},
     "flap": {"seconds": 28.0},
     "cold": {"seconds": 0.0},
     "restart": {},
@@ -44,7 +45,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "certificates": {"patience": 180.0},
     "intention": {"rate": 0.5},
 }
-ONLY_REAL = ("model", "catalog", "sick-server", "cold", "restart", "stall", "certificates", "intention")
+ONLY_REAL = ("model", "catalog", "sick-server", "leases", "cold", "restart", "stall", "certificates", "intention")
 
 
 def model() -> None:

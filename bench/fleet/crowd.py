@@ -18,11 +18,13 @@ from typing import Any
 from bench.fleet.layout import BEACON, PREFIX, STAMP, Layout
 from bench.fleet.light import SPEAKER, LightAgent, Tally, dial_as_on_own_hosts
 from bench.fleet.tokens import MANAGEMENT
+from rostra.agent.http.blocking.lock_clients import LockClients
+from rostra.agent.http.routing import Request
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.server.state.discovery.catalog import SERF_HEALTH, Nodes, Register, ServiceNames
 from rostra.server.state.discovery.health import Checks, ServiceInstances
 from rostra.server.state.engine.rows import CheckRow, KVRow, read_row
-from rostra.server.state.key_value.kv import ListKeys, SetKey
+from rostra.server.state.key_value.kv import GetKey, ListKeys, SetKey
 from rostra.server.state.key_value.session import CreateSession
 from rostra.server.state.mesh.intention import SetIntention
 from rostra.wire.caller import Caller
@@ -46,6 +48,7 @@ class Crowd:
         self._made: dict[str, float] = {}  # stamp -> when
         self._late_s = 0.0
         self._sessions = 0
+        self._failed_monitors = 0
         self._tasks.supervise("how late the loop is", self._feel_pulse)
 
     # -- the start
@@ -213,8 +216,31 @@ class Crowd:
             commands = CreateSession(id=session, node=name), SetKey(f"{LOCKS}{name}", b"", acquire=session)
             for command in commands:
                 await _write_all(agent.parts.servers, [command], self._operator)
+            await agent.parts.results.live(GetKey(f"{LOCKS}{name}"), token=self._operator.token).ready(60)
 
         await self._each(lock, WRITES_AT_ONCE)
+
+    async def monitor_locks(self) -> None:
+        """Let each holder wait in a blocking query of its lock, for which its agent keeps a lease."""
+        for agent in self._agents.values():
+            self._tasks.start("monitor a lock", self._monitor_lock(agent.parts))
+
+    async def _monitor_lock(self, parts: Any) -> None:
+        query = GetKey(f"{LOCKS}{parts.node_name}")
+        watch = parts.results.live(query, token=self._operator.token)
+        watch.on_change(lambda: None)  # keeps it open
+        request = Request("GET", f"/v1/kv/{query.key}?index={watch.index}", {}, default_token=self._operator.token)
+        request.last_query = query
+        clients = LockClients(parts.contact, self._tasks, lambda _: parts.results, lambda: None, parts.known_locks)
+        await asyncio.sleep(LOOK_S)
+        while parts.contact.on_ping:  # until the first lease, which a real agent gets at its start
+            await asyncio.sleep(1.0)
+        with suppress(RostraError):
+            await clients.serve(request, asyncio.Future())
+        self._failed_monitors += 1
+
+    async def failed_monitors(self) -> int:
+        return self._failed_monitors
 
     async def locks_held(self) -> int:
         results = next(iter(self._agents.values())).parts.results

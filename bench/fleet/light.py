@@ -26,6 +26,7 @@ from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.interface import Delta
 from rostra.agent.config import Config
 from rostra.agent.context import Agent
+from rostra.agent.http.blocking import lock_clients
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.trust_report import report_trust_bundles
 from rostra.agent.wiring import connection, dns, parts, running
@@ -213,6 +214,7 @@ def lighten(dials_at_once: int = 0) -> None:
     running.data_dir = parts.data_dir = lambda config: ""
     # Housekeeping that no server notices: once a second, for 2,000 agents, it takes a third of a core.
     DnsServer._tick = lambda self: None
+    lock_clients.CHECK_EVERY_S = 1.0
     Results._sweep = lambda self: asyncio.Event().wait()
     rpc.unpack = _unpack_shared
     resume.mark_of_row = _mark_shared

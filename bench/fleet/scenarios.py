@@ -257,6 +257,7 @@ def sick_server(stage: Any, options: Namespace, to: Verdicts) -> None:
     """Hang the disk of the follower with the most agents, while each agent holds a lock."""
     _populate(stage)
     stage.tell("lock")
+    _monitor_locks(stage)
     stage.tell("prepare_to_move")
     server = _a_server(stage, leads=False)
     health = stage.ask("health")
@@ -275,7 +276,36 @@ def sick_server(stage: Any, options: Namespace, to: Verdicts) -> None:
     to.add("new connections", str(window.counts["sessions"]))
     lost = stage.layout.agents - stage.ask("locks_held")
     to.add("locks that were lost", str(lost), "0", not lost)
+    _judge_leases(stage, to)
     _judge_fault(stage, to, window, health, has_bars=True)
+
+
+def leases(stage: Any, options: Namespace, to: Verdicts) -> None:
+    """Let each agent hold a lock, and compare the leader's CPU use without and with the agents' leases."""
+    _populate(stage)
+    stage.tell("lock")
+    leader = _a_server(stage, leads=True)
+    before = Window(stage)
+    stage.sleep(options.seconds)
+    before.close().judge_cpu(to)
+    _monitor_locks(stage)
+    after = Window(stage)
+    stage.sleep(options.seconds)
+    after.close().judge_cpu(to)
+    growth = after.shares()[leader] / before.shares()[leader] - 1
+    to.most("the leases raise the leader's CPU use by", 100 * growth, 15, "%", digits=0)
+    _judge_leases(stage, to)
+    after.judge_calm(to)
+
+
+def _monitor_locks(stage: Any) -> None:
+    stage.tell("monitor_locks")
+    stage.sleep(5)
+
+
+def _judge_leases(stage: Any, to: Verdicts) -> None:
+    failed = sum(stage.tell("failed_monitors"))
+    to.add("holders whose lease expired", str(failed), "0", not failed)
 
 
 def restart(stage: Any, options: Namespace, to: Verdicts) -> None:

@@ -75,7 +75,9 @@ def _run_product(cluster: Cluster, product: str, options: argparse.Namespace, ve
         verdicts.add(f"{product}, {what}", figure, target if is_judged else "", is_met if is_judged else None)
 
     if options.all_slow:
-        changes, moves = _all_slow(cluster, options.all_slow)
+        with locks.held(cluster, find("consul"), list(cluster.fleet.nodes.values())) as given_up:
+            changes, moves = _all_slow(cluster, options.all_slow)
+            add("hosts that lost a lock", " ".join(given_up()) or "none", "none", not given_up())
         add("changes of the leader", str(changes), f"≤ {LEADER_CHANGES_MAX}", changes <= LEADER_CHANGES_MAX)
         if not cluster.is_consul:
             add("most moves of one agent", str(moves), f"≤ {MOVES_MAX}", moves <= MOVES_MAX)
@@ -93,14 +95,15 @@ def _run_product(cluster: Cluster, product: str, options: argparse.Namespace, ve
     for name in () if options.locks else options.illness or ILLNESSES:
         for role in options.role or ROLES:
             illness = ILLNESSES[name]
-            others, own = _observe(cluster, illness, role)
+            others, own, lost = _observe(cluster, illness, role)
             target = f"{CURRENT_S_MAX} s, {CURRENT_S_MAX} s, 0, {LATENCY_BACK_S_MAX} s"
             add(f"{name}, {role}, other hosts", _describe(others), target, _meets(others))
             add(f"{name}, {role}, own host", _describe(own), target, _meets(own) if illness.reaches_others else None)
+            add(f"{name}, {role}, hosts that lost a lock", " ".join(lost) or "none", "none", not lost)
 
 
-def _observe(cluster: Cluster, illness: Illness, role: str) -> tuple[Noticed, Noticed]:
-    """Return what the other hosts noticed at worst, and what the sick server's host did."""
+def _observe(cluster: Cluster, illness: Illness, role: str) -> tuple[Noticed, Noticed, list[str]]:
+    """Return the worst that other hosts noticed, what the sick server's host did, and the hosts that lost a lock."""
     fleet = cluster.fleet
     leader = cluster.settle()
     followers = [server for server in fleet.servers if server is not leader]
@@ -110,15 +113,20 @@ def _observe(cluster: Cluster, illness: Illness, role: str) -> tuple[Noticed, No
     cluster.connect(fleet["c2"], healthy)
     hosts = [sick, *(node for node in fleet.nodes.values() if node is not sick)]
     browsed = [] if cluster.is_consul else [sick, fleet["c1"]]
-    with Applications(hosts, healthy) as applications, browsing(browsed):
+    judged = hosts if illness.reaches_others else hosts[1:]
+    with (
+        locks.held(cluster, find("consul"), judged) as given_up,
+        Applications(hosts, healthy) as applications,
+        browsing(browsed),
+    ):
         eventually("the first change at every host", PATIENCE_S, applications.have_changes)
         time.sleep(USUAL_S)
-        judged = hosts if illness.reaches_others else hosts[1:]
         with illness.begin(cluster, sick, leader):
             since = time.monotonic()
             until = _wait(applications, judged, since)
+        lost = given_up()
     own, *others = (applications.noticed(host, since, until) for host in hosts)
-    return worst(others), own
+    return worst(others), own, lost
 
 
 def _wait(applications: Applications, hosts: list[Node], since: float) -> float:

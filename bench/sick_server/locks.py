@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 from uuid import uuid4
@@ -15,6 +16,7 @@ from bench.sick_server.cluster import PATIENCE_S, Cluster
 from bench.sick_server.illnesses import dropped, sent_by, sent_to
 from tests.support.dns_client import records
 from tests.support.isolation import in_namespace, inside
+from tests.support.processes import is_alive
 
 #: How long the programs are watched after the interruption. A holder needs up to 9 s to give up and be killed.
 AFTER_S = 12.0
@@ -70,6 +72,20 @@ def interrupt(cluster: Cluster, consul: Path, seconds: float) -> Interruption:
         for session in node.get(f"/v1/session/node/{node.name}"):
             node.put(f"/v1/session/destroy/{session['ID']}")
     return Interruption(left_dns_s, kept_sessions, lock, semaphore)
+
+
+@contextmanager
+def held(cluster: Cluster, consul: Path, hosts: list[Node]) -> Iterator[Callable[[], list[str]]]:
+    """Let `consul lock` hold a lock at each host. Give a function that names the hosts whose holder has given up."""
+    with ExitStack() as programs:
+        pids = {}
+        for host in hosts:
+            started = cluster.fleet.directory / uuid4().hex
+            lock = [f"-http-addr={host.address}:{HTTP}", started.name, f"touch {started}; exec sleep infinity"]
+            command = [*inside(host.namespace), consul, "lock", *lock]
+            pids[host.name] = programs.enter_context(daemon(command, started.with_suffix(".log")))
+            eventually(f"the holder at {host.name} runs", PATIENCE_S, started.exists)
+        yield lambda: [name for name, pid in pids.items() if not is_alive(pid)]
 
 
 def _resolves(node: Node) -> bool:

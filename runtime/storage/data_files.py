@@ -21,6 +21,9 @@ class DataFile(NamedTuple):
     caveat: str = ""
 
 
+#: Left by a recovery or a rebuild, until the server has closed all locks for it.
+RECOVERED = "server/recovered"
+
 FILES = (
     DataFile("format", is_essential=True),
     DataFile("node-id", caveat="essential without the node's certificate"),
@@ -76,6 +79,7 @@ FILES = (
     # A server
     DataFile("founding.key", is_essential=True, caveat="unused once the node has a certificate"),
     DataFile("rebuilt-from", kind="output"),
+    DataFile(RECOVERED, kind="output"),
     DataFile("seal-keys", is_essential=True, kind="directory"),
     DataFile("seal-keys/*", caveat="left unchanged until another server supplies the key"),
     DataFile("tls/lived.json", is_essential=True),

@@ -14,6 +14,7 @@ import uuid
 from pathlib import Path
 
 from rostra.runtime.storage.data_directory import DataDirectory
+from rostra.runtime.storage.data_files import RECOVERED
 from rostra.runtime.storage.files import sync, write_durably
 from rostra.runtime.tls.enrolment_ca import JOIN_NAME, join_authority, pem
 from rostra.runtime.tls.identity import NodeIdentity
@@ -243,6 +244,7 @@ class Rebuild:
                 self._write_raft_snapshot(directory / "server", cluster)
                 for file, content in files.items():
                     write_durably(directory / file, content)
+                write_durably(directory / RECOVERED, b"")
                 # A server refuses to start on a Raft snapshot without this file, so a crash leaves nothing half done.
                 stored = bootstrap_file.dump(bootstrap_file.Stored(committed=cluster))
                 write_durably(directory / "server" / bootstrap_file.FILE_NAME, stored)

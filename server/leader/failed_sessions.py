@@ -8,10 +8,11 @@ from itertools import islice
 
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
 from rostra.runtime.observability.log import get
-from rostra.server.leader.session_timeouts import failure_timeout_s, member_of, semaphore_delay_s
+from rostra.server.leader.session_timeouts import failure_timeout_s, semaphore_delay_s
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.discovery.catalog import SERF_HEALTH
 from rostra.server.state.engine.rows import MemberRow
+from rostra.server.state.key_value.lock import member_of
 from rostra.server.state.membership.failure import EndFailedSessions
 from rostra.server.state.tables import Tables
 from rostra.server.state.transfer.migration import phase_of

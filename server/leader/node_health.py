@@ -22,10 +22,12 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import REPLICA, voters
 from rostra.server.state.discovery.catalog import SERF_HEALTH, Deregister, Register
 from rostra.server.state.engine.rows import MemberRow
+from rostra.server.state.key_value.lock import member_of
 from rostra.server.state.membership.cluster import ForgetNode, SetMemberStatus
 from rostra.server.state.membership.departure import RemoveMember
 from rostra.server.state.membership.failure import FailNode, serf_health
 from rostra.server.state.membership.join_token import RevokeJoinToken
+from rostra.wire.conventions.lock_timing import RESTART_LEASE_S, WIND_DOWN_S
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.methods import Done
 from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents, Revocation
@@ -193,7 +195,19 @@ class NodeHealth:
         """Give a node's agent a grace period to restart. On a busy host, a restart can outlast the failure detection
         time.
         """
-        self._liveness.expect_restart(key_hash, self._node.clock())
+        node = self._node
+        self._liveness.expect_restart(key_hash, node.clock())
+        for member in node.store.try_read(lambda tables: tables.members_like("", key_hash, "")) or ():
+            node.lock_timers.restarts[member.name.lower()] = node.clock()
+
+    def _forget_restarts(self, now: float) -> None:
+        """Stop prolonging closed locks for the restarts that are over, because the new agent has been heard."""
+        restarts = self._node.lock_timers.restarts
+        for name, announced in list(restarts.items()):
+            member = self._node.store.try_read(partial(member_of, node=name))
+            is_back = member is not None and now - self._liveness.silence_s(member, now) > announced + PARTING_S
+            if is_back or now > announced + RESTART_LEASE_S + WIND_DOWN_S:
+                del restarts[name]
 
     async def _take_out(self, member: MemberRow, *, prune: bool) -> None:
         """Remove a member from the Raft configuration, the failure detector and the catalog."""
@@ -249,6 +263,8 @@ class NodeHealth:
         async for ages in in_slices(self._sessions(), SLICE, ESSENTIAL):
             self.heard_ago(ages)
         self._hear_servers()
+        if node.lock_timers.restarts:
+            self._forget_restarts(now)
         members = list(node.store.tables.members.rows.values())
         changes: list[_Change] = []
         unused: list[MemberRow] = []

@@ -1,21 +1,17 @@
 """How long a session outlasts the silence of its node, and its last renewal. Does no I/O.
 
 The timeout is the node's `session_failure_timeout`, as stored in its member row. So every leader applies the same one,
-and the agent lets lock holders wait longer only after the row is written (`agent/cluster/contact.py`).
+and the agent lets lock holders wait longer only after the row is written (`agent/cluster/lease.py`).
 """
 
 from __future__ import annotations
 
 from rostra.server.state.discovery.catalog import SERF_HEALTH
 from rostra.server.state.engine.rows import MemberRow, SessionRow
+from rostra.server.state.key_value.lock import member_of
 from rostra.server.state.tables import Tables
 from rostra.wire.conventions.semaphore import SEMAPHORE_FLAGS
 from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
-
-
-def member_of(tables: Tables, node: str) -> MemberRow | None:
-    """Return the member whose node in the catalog has this name."""
-    return next((one for one in tables.members_like(node, "", "") if one.name.lower() == node.lower()), None)
 
 
 def failure_timeout_s(member: MemberRow | None) -> float:

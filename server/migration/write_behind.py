@@ -22,6 +22,7 @@ from rostra.server.migration.stand_ins import StandIns
 from rostra.server.migration.writer import Writer, log_overwritten
 from rostra.server.state.engine.rows import KVRow, SessionRow
 from rostra.server.state.key_value.kv import IMPORTED
+from rostra.server.state.key_value.lock import ALL_KEYS
 from rostra.server.state.tables import Tables
 from rostra.wire.methods.migration import DELETED
 
@@ -197,8 +198,7 @@ class WriteBehind:
 
     async def copy_lock_delays(self) -> None:
         """Start Rostra's lock delays in Consul, each by destroying a session that holds the lock."""
-        now = self._node.clock()
-        left_s = {key: math.ceil(until - now) for key, until in self._node.lock_delays.items() if until > now}
+        left_s = {key: math.ceil(left) for key, left in self._node.lock_timers.running().items() if key != ALL_KEYS}
 
         async def delay(key: str) -> None:
             old = self._theirs.get(key)

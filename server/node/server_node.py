@@ -1,7 +1,7 @@
 """One server's Raft log and state store, with the operations on them: writes, reads and read barriers.
 
 A read barrier waits until the local state is as fresh as a consistency mode requires. This module also builds the Raft
-log entries and tracks lock-delays. `rpc/dispatch.py` brings requests in, `forwarding.py` takes them to the leader,
+log entries and times closed locks. `rpc/dispatch.py` brings requests in, `forwarding.py` takes them to the leader,
 `raft/` makes entries durable, and `state/` applies them. Everything runs on one event loop, so steps must be short.
 """
 
@@ -32,6 +32,7 @@ from rostra.server.node.feature_gate import BY_VALUE, ClusterLevel
 from rostra.server.node.forwarding import HOLD_S, LARGE_WRITE, AwaitedWrite, Forwarder, Origin, Spawn
 from rostra.server.node.heavy_clients import HeavyClients
 from rostra.server.node.home import check_home
+from rostra.server.node.lock_timers import LockTimers
 from rostra.server.node.lockout import CAN_LOCK_OUT, LockoutGuard
 from rostra.server.node.observers import Observers
 from rostra.server.node.policies import when_compiled
@@ -49,7 +50,8 @@ from rostra.server.state.engine.effects import (
     BecameHome,
     Defect,
     Effects,
-    LockReleased,
+    LockClosed,
+    LockOpened,
     PermissionsChanged,
     SessionCreated,
     SessionEnded,
@@ -69,20 +71,22 @@ from rostra.server.state.federation.primary import followed
 from rostra.server.state.federation.primary_owned import OWNED_KINDS, check_not_for_primary
 from rostra.server.state.federation.promotion import check_not_handing_over
 from rostra.server.state.isolation import PartlyApplied
+from rostra.server.state.key_value.lock import ALL_KEYS, OpenLocks
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store, StoreLookups
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
+from rostra.wire.conventions.lock_timing import LEASE_MODE, LOCK_DELAY_DEFAULT_MS, closed_ms
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout, overloaded
 from rostra.wire.feature_level import LEVEL, Hold
-from rostra.wire.outcome import Outcome
+from rostra.wire.outcome import Ignored, Outcome
 from rostra.wire.rpc import RpcClient
 
 log = get("server")
 
-#: Expired lock-delays are purged only once there are this many.
-LOCK_DELAYS_MIN = 1024
+#: The shortest interval between the barrier rounds that renew agents' leases.
+LEASE_ROUND_S = 0.05
 #: How long a replaced state is kept.
 FREED_AFTER_S = 60.0
 #: How many of its rows are freed per event loop step.
@@ -195,9 +199,11 @@ class ServerNode:
         self._ahead_first: float = math.inf
         self._default_round: SingleFlight[None] = SingleFlight(lambda _: self._round("default"), spawn)
         self._consistent_round: SingleFlight[None] = SingleFlight(lambda _: self._round("consistent"), spawn)
-        #: key -> monotonic time until which it may not be acquired again; outside the state, see architecture 'Time'
-        self.lock_delays: dict[str, float] = {}
-        self._lock_delays_room = LOCK_DELAYS_MIN
+        self._lease_round: SingleFlight[None] = SingleFlight(lambda _: self._paced_round(), spawn)
+        self._lease_round_at = -math.inf
+        self.lock_timers = LockTimers(clock)
+        #: When this process started after a recovery, until the Raft log has closed all locks for that.
+        self.recovered_at: float | None = None
         #: session id -> monotonic time of its creation or last renewal as this server saw it applied
         self.session_seen: dict[str, float] = {}
         self.timers = timers()
@@ -275,9 +281,10 @@ class ServerNode:
         return Loading(self)
 
     def adopt(self, loaded: Loader) -> None:
-        """Replace the state with that of a loaded snapshot."""
+        """Replace the state with that of a loaded snapshot. Its closed locks start again in full."""
         before = self._store.tables
         self._store.adopt(loaded)
+        self.lock_timers.replace({row.key: row.closed_ms / 1000 for row in loaded.tables.closed_locks.rows.values()})
         self._reset_after_replacement(before)
         self._reached()
         self.observers.publish([SnapshotAdopted()])
@@ -285,17 +292,10 @@ class ServerNode:
     def _reset_after_replacement(self, before: Tables) -> None:
         """Reset timers and watches after the state was replaced.
 
-        Session timers restart, so a session may expire late but never early. Lock-delays are estimated from the
-        leader's wall clock times in the state.
+        Session timers restart, so a session may expire late but never early.
         """
-        now = self.clock()
-        wall_ms = self.wall_ms()
-        self.session_seen = dict.fromkeys(self._store.tables.sessions.rows, now)
-        self.lock_delays = {
-            hold.key: now + min(left_ms, hold.lock_delay_ms) / 1000
-            for hold in self._store.tables.past_holds.rows.values()
-            if (left_ms := hold.until_ms + hold.lock_delay_ms - wall_ms) > 0
-        }
+        self.session_seen = dict.fromkeys(self._store.tables.sessions.rows, self.clock())
+        self.lock_timers.resume_delays(self._store.tables, self.wall_ms())
         self.watches.permissions_changed()
         self.watches.touch_all()
         if self._store.tables.replaced.rows != before.replaced.rows:  # a restore, not a snapshot of the same history
@@ -310,11 +310,10 @@ class ServerNode:
                 self.session_seen[effect.session_id] = now
             elif isinstance(effect, SessionEnded):
                 self.session_seen.pop(effect.session_id, None)
-            elif isinstance(effect, LockReleased) and effect.delay_ms:
-                if len(self.lock_delays) >= self._lock_delays_room:
-                    self.lock_delays = {key: until for key, until in self.lock_delays.items() if until > now}
-                    self._lock_delays_room = 2 * len(self.lock_delays) + LOCK_DELAYS_MIN
-                self.lock_delays[effect.key] = now + effect.delay_ms / 1000
+            elif isinstance(effect, LockClosed):
+                self.lock_timers.close(effect.key, effect.closed_ms / 1000, effect.node)
+            elif isinstance(effect, LockOpened):
+                self.lock_timers.open(effect.key)
             elif isinstance(effect, StateReplaced) and effect.previous is self._store.tables:  # the rows are the same
                 log.info("the index was raised", index=self._store.index)
                 self.watches.touch_all()
@@ -324,7 +323,7 @@ class ServerNode:
                 self._reset_after_replacement(effect.previous)
             elif isinstance(effect, BecameHome):
                 self.session_seen = dict.fromkeys(self.session_seen, now)
-                self.lock_delays = {key: now + left_ms / 1000 for key, left_ms in effect.lock_delays}
+                self.lock_timers.replace({key: left_ms / 1000 for key, left_ms in effect.lock_delays})
             elif isinstance(effect, PermissionsChanged):
                 self.watches.permissions_changed()
             elif isinstance(effect, Defect):
@@ -563,22 +562,37 @@ class ServerNode:
         return command
 
     def is_lock_delayed(self, key: str) -> bool:
-        """Return whether a KV key is still in the lock-delay of the session that last held its lock.
+        """Return whether a key's lock is closed. If its time has passed, append the command that opens it.
 
         Raises NoLeader just after an election, because the new leader may not yet have applied the invalidation of that
-        session. A large command may be invalidating it, so call this only in `read` or `before_log`.
+        session. A large command may be invalidating it, so call this only in `before_log`.
         """
         if not self._running().is_established:
             raise NoLeader
         if self._store.is_partly_applied:
             raise PartlyApplied
-        until = self.lock_delays.get(key)
-        if until is None:
-            return False
-        if self.clock() >= until:
-            del self.lock_delays[key]
-            return False
-        return True
+        if self.closed_s(key):
+            return True
+        closed = self._store.tables.closed_locks.rows
+        if closed:
+            rows = [closed[one] for one in (key, ALL_KEYS) if one in closed and not self.lock_timers.left_s(one)]
+            if rows:
+                self._append_own(Ignored(), OpenLocks(tuple((row.key, row.modify_index) for row in rows)))
+        return False
+
+    def closed_s(self, key: str) -> float:
+        """Return for how long a key's lock stays closed by this server's clock, or 0."""
+        row = self.tables.kv.get(key)
+        if row is not None and row.session:  # its holder may go on writing it
+            return 0.0
+        return max(self.lock_timers.left_s(key), self.lock_timers.left_s(ALL_KEYS), self.recovery_left_s())
+
+    def recovery_left_s(self) -> float:
+        """Return for how long a holder may still run whose acquisition a recovery has lost, or 0."""
+        if self.recovered_at is None:
+            return 0.0
+        timeout_ms = max((row.session_failure_timeout_ms for row in self.tables.members.rows.values()), default=0)
+        return max(0.0, self.recovered_at + closed_ms(LOCK_DELAY_DEFAULT_MS, timeout_ms) / 1000 - self.clock())
 
     def hash_of(self, secret: str) -> str:
         """Return the keyed hash of a token's secret. Raises Conflict if ACLs are disabled."""
@@ -656,6 +670,8 @@ class ServerNode:
             waiter = self._default_round.join()
         elif mode == "consistent":
             waiter = self._consistent_round.join()
+        elif mode == LEASE_MODE:
+            waiter = self._lease_round.join()
         else:
             raise BadRequest(f"unknown consistency mode {mode!r}")
         if is_of_query:
@@ -670,6 +686,12 @@ class ServerNode:
         self.counts["barrier_rounds"] += 1
         await self.forwarder.catch_up(self._running(), mode)
         self.early_barriers.has_caught_up = True
+
+    async def _paced_round(self) -> None:
+        """Run a default round after a pause, so that the leader's load does not grow with the number of leases."""
+        await asyncio.sleep(self._lease_round_at + LEASE_ROUND_S - self.clock())
+        self._lease_round_at = self.clock()
+        await self._round("default")
 
     async def leader_index(self, mode: str) -> int:
         """Return the Raft index that a read in this consistency mode must see. Raises NoLeader on a follower."""

@@ -19,7 +19,8 @@ from pathlib import Path
 from msgspec import Struct
 
 from rostra.runtime.storage.data_directory import DataDirectory
-from rostra.runtime.storage.files import sync
+from rostra.runtime.storage.data_files import RECOVERED
+from rostra.runtime.storage.files import sync, write_durably
 from rostra.runtime.tls.identity import read_node_id
 from rostra.server.members.bootstrap_file import FILE_NAME, Membership, load
 from rostra.server.members.incarnation import accept, noted_places
@@ -195,6 +196,7 @@ def write(change: Change) -> Path:
         except OSError as e:
             raise Internal(f"{place.data}: no copy could be made: {e}. Nothing was changed") from None
         try:
+            write_durably(place.data / RECOVERED, b"")
             accept(place.data, _append(disk, change))
             for path in peers_files(place.data):
                 path.unlink()

@@ -43,6 +43,7 @@ from rostra.server.state.tables import Tables
 from rostra.wire.bounds import NAME_CHARS_MAX, TEXT_CHARS_MAX, check_arguments
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.codec import Unknown
+from rostra.wire.conventions.lock_timing import LEASE_MODE
 from rostra.wire.errors import MESH_DISABLED, BadRequest, Denied, NoLeader, RostraError, TooLarge
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.methods.acl import ACL_TOKEN
@@ -331,7 +332,7 @@ class Dispatcher:
     def _barrier(self, served: Served, request_id: int, mode: str, since: int) -> None:
         node = self._node
         raft = node.raft
-        if self._is_current(mode):
+        if self._is_current(mode) or (mode == LEASE_MODE and self._is_current("default")):
             node.counts["barriers"] += 1
             self._reply_barrier(served, request_id, since)
         elif mode == "consistent" and raft is not None and raft.is_leader:

@@ -6,6 +6,7 @@ import asyncio
 import os
 from functools import partial
 
+from rostra.runtime.storage.data_files import RECOVERED
 from rostra.server.ca.cluster_ca_rotation import ClusterCa
 from rostra.server.ca.initialize import found
 from rostra.server.ca.mesh_ca import MeshCa
@@ -14,6 +15,7 @@ from rostra.server.ca.own_certificate import OwnCertificate
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.federation.parts import Federation
 from rostra.server.leader.bootstrap_entries import BootstrapEntries
+from rostra.server.leader.closed_locks import ClosedLocks
 from rostra.server.leader.departures import Departures
 from rostra.server.leader.duties import LeaderDuties
 from rostra.server.leader.history_pruning import HistoryPruning
@@ -178,10 +180,11 @@ class Parts:
         node = self.node
         s = self._host.settings
         entries = BootstrapEntries(node, s.first_entries)
+        health = self._make_node_health()
         return LeaderDuties(
             node,
-            self._make_node_health(),
-            SessionExpiry(node, self._wake_duties),
+            health,
+            SessionExpiry(node, self._wake_duties, health.silence_s),
             initialize=lambda: found(node, self.roster, self.servers.members, self.mesh_ca, entries, s.first_autopilot),
             initial_duties={
                 "feature level": node.level.raise_it,
@@ -191,6 +194,7 @@ class Parts:
                 "cluster CA rotation": self.cluster_ca.care,
                 "bootstrap entries": entries.report,
                 "departed nodes": Departures(node, s.reconnect_timeout_s, self.enrolment.sign_of_life).run_once,
+                "closed locks": ClosedLocks(node, self._host.directory / RECOVERED).run_once,
                 "history pruning": HistoryPruning(node).run_once,
                 "disk comparison": SlowLeader(node, may_transfer=s.transfer_slow_leader).run_once,
             },

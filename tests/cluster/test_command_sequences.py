@@ -143,4 +143,4 @@ async def test_server_applies_and_replays_a_restore_followed_by_a_large_command(
 
         restarted = (await cluster.leading()).node
         assert [row.session for row in restarted.tables.kv.rows.values()] == [""] * 1300
-        assert "lock/1299" in restarted.lock_delays
+        assert restarted.closed_s("lock/1299")

@@ -433,7 +433,7 @@ async def test_expired_lock_delays_are_purged(tmp_path: Path) -> None:
             await asyncio.gather(*(node.own_write(SetKey(key, b"", acquire=session_id)) for key in keys))
             await node.own_write(DestroySession(session_id))
             await asyncio.sleep(0.01)
-        assert len(node.lock_delays) < 2500
+        assert len(node.lock_timers) < 2500
 
 
 async def test_retried_acquire_is_deduplicated_despite_lock_delay(tmp_path: Path) -> None:

@@ -79,6 +79,23 @@ async def test_session_outlasts_the_failure_until_its_nodes_timeout(
         assert "has sessions" in await server.parts.enrolment.sign_of_life(member)
 
 
+async def test_expiry_closes_a_lock_for_less_if_its_node_has_been_silent(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        server = await cluster.leading()
+        node = server.node
+        await enrol(server, "silent")
+        for name in ("silent", "s1"):
+            await eventually(lambda name=name: check_of(server, name))
+            await node.own_write(CreateSession(f"of {name}", name, ttl_ms=100_000, node_checks=()))
+            await node.own_write(SetKey(name, b"", acquire=f"of {name}"))
+            node.session_seen[f"of {name}"] -= 1000
+
+        closed = node.store.tables.closed_locks.rows
+        await eventually(lambda: len(closed) == 2)
+        assert closed["silent"].closed_ms == 15_000
+        assert closed["s1"].closed_ms > 15_000
+
+
 async def test_late_end_of_sessions_spares_a_node_that_has_returned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

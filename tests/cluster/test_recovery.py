@@ -102,6 +102,7 @@ async def test_the_last_of_three_servers_leads_again_and_has_every_acknowledged_
         await cluster.start(survivor)
         assert await leads(cluster, survivor)
         assert acknowledged <= keys(cluster, survivor)
+        assert cluster.servers[survivor].node.closed_s("any lock")
         await write(cluster, survivor, "after")
         session = cluster.session(cluster.servers[survivor])
         assert (await session.read(GetKey("after/19"), min_index=(await session.barrier("default")).index)).rows

@@ -167,6 +167,9 @@ class StoreServers:
     def barrier_now(self, mode: Mode, *, only_permissions: bool = False) -> Barrier | None:
         return None
 
+    async def lease_barrier(self) -> Barrier:
+        return await self.barrier("default")
+
     async def barrier(self, mode: Mode) -> Barrier:
         self._check()
         self.barriers += 1

@@ -34,6 +34,8 @@ ALLOWED = {
         "wire.reasons",
         "wire.values.durations",
         "wire.conventions.local_accessor",
+        "wire.conventions.lock_timing",
+        "wire.conventions.session_failure",
     ),
     "server": ("acl", "mesh", "runtime", "wire"),
     "agent": ("acl", "mesh", "connect_proxy", "dns", "runtime", "server.state", "wire"),

@@ -17,7 +17,7 @@ class LockState(TypedDict):
     checks: Sequence[tuple[str, str]]  # (ID, status) of the checks that the session depends on
     past: RowFields | None  # the previous hold
     ends_in_ms: int | None  # until the session expires; None without a TTL
-    closed_ms: int  # the remaining lock-delay
+    closed_ms: int  # the remaining closed time
 
 
 LockKey = TypedDict("LockKey", {"key": str})

@@ -154,6 +154,10 @@ class Results:
             entry = await self._read_large((query, reader), token, barrier.index, admission)
         return entry, barrier
 
+    async def lease_barrier(self) -> None:
+        """Wait for a default barrier from the datacenter of these results. Raises RostraError."""
+        await self.servers.lease_barrier()
+
     def begin_unless_cached(self, query: Query[object], mode: Mode, token: str) -> Reading | None:
         """Add a read to the next batch, or return None if its result is cached."""
         reader = self._token_key(token)

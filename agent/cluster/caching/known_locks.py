@@ -27,6 +27,8 @@ _SEMAPHORE_NAME = ".lock"
 #: How many names, and how much of a value, are searched for signs of a semaphore.
 _NAMES_MAX = 1024
 _VALUE_BYTES_MAX = 16 << 10
+#: The limit on the keys that `acquired_under` returns.
+_ACQUIRED_MAX = 16
 _SESSION_ID = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _session_of = itemgetter(KVRow._fields.index("session"))
 _lock_index_of = itemgetter(KVRow._fields.index("lock_index"))
@@ -37,6 +39,8 @@ class KnownLocks:
     def __init__(self) -> None:
         #: The size of each (key, session) that a client has tried to acquire, and has not released.
         self._acquired = LimitedMap[tuple[str, str], int](BYTES_MAX, lambda size: size)
+        #: Grows with each lock operation.
+        self.version = 0
 
     @property
     def has_acquisitions(self) -> bool:
@@ -46,8 +50,14 @@ class KnownLocks:
         """Note a client's lock operation, before it is sent."""
         if command.acquire:
             self._acquired[command.key, command.acquire] = _ACQUISITION_BYTES + len(command.key)
+            self.version += 1
         elif command.release:
             self._acquired.pop((command.key, command.release), None)
+            self.version += 1
+
+    def acquired_under(self, prefix: str) -> list[str]:
+        """Return the keys with this prefix that clients have most recently tried to acquire."""
+        return list(dict.fromkeys(key for key, _ in self._acquired if key.startswith(prefix)))[-_ACQUIRED_MAX:]
 
     def may_concern(self, query: KeyQuery, watch: RowSet[Any]) -> bool:
         """Return whether the holder of a lock or semaphore may rely on `query`, whose last result is in `watch`."""

@@ -59,6 +59,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.conventions.clones import OWN_PART, REMEDY, SHOWN_S, problem_in
 from rostra.wire.conventions.jitter import KEEPALIVE_NODES_MIN, patience_s, respite_s, spread_s
+from rostra.wire.conventions.lock_timing import LEASE_MODE, LEASE_MODE_LEVEL
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout, overloaded
 from rostra.wire.outcome import Outcome
 from rostra.wire.own_server import OwnServer
@@ -269,6 +270,10 @@ class ServerLink(ServerRequests):
 
     def barrier(self, mode: Mode) -> asyncio.Future[Barrier]:
         return self._barriers[mode].join()
+
+    async def lease_barrier(self) -> Barrier:
+        client = await self.connected_by(time.monotonic() + HOLD_S)
+        return await self._barrier(LEASE_MODE if client.level >= LEASE_MODE_LEVEL else "default", time.monotonic())
 
     def barrier_now(self, mode: Mode, *, only_permissions: bool = False) -> Barrier | None:
         if self._shared is None or self._client is None or self.lag.is_behind:
@@ -514,6 +519,10 @@ class ServerLink(ServerRequests):
         unanswered_since = math.inf
         while not lost.is_set():
             self._end_overdue()
+            if self.contact.on_ping:
+                for callback in self.contact.on_ping:
+                    callback()
+                await asyncio.sleep(0)  # the lease's barrier then shares a packet with the ping
             asked = self._loop.time()
             is_patient = self._is_patient_with(address)
             timeout_s = LOCAL_PING_TIMEOUT_S if is_patient else PING_TIMEOUT_S + patience_s(self.contact.fleet())

@@ -100,6 +100,9 @@ class ServerRequests:
     def barrier(self, mode: Mode) -> Awaitable[Barrier]:
         raise NotImplementedError
 
+    def lease_barrier(self) -> Awaitable[Barrier]:
+        return self.barrier("default")
+
     def barrier_now(self, mode: Mode, *, only_permissions: bool = False) -> Barrier | None:
         return None
 

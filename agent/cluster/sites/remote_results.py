@@ -25,6 +25,7 @@ from rostra.runtime.concurrency.backoff import Backoff
 from rostra.runtime.concurrency.rounds import Rounds
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import WireRow
+from rostra.server.state.key_value.session import SessionInfo
 from rostra.wire.caller import Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import NoLeader, Timeout
@@ -78,6 +79,9 @@ class RemoteResults(Results):
         """Read across the link, which has its own limits. A result's size is not known in time for `admission`."""
         key = (query, self._token_key(token))
         return await self._rounds.join((key, mode), partial(self._revalidate, key, mode, token))
+
+    async def lease_barrier(self) -> None:
+        await self.fetch(SessionInfo(""))  # empty, and public
 
     async def _revalidate(self, key: tuple[Query[R], bytes], mode: Mode, token: str) -> tuple[Entry[R], Barrier]:
         deadline = time.monotonic() + CONNECT_S

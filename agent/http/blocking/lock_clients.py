@@ -1,33 +1,41 @@
-"""Fails the requests of lock holders while the agent has no contact with a leader.
+"""Fails the requests of lock holders once their lease has expired (`agent/cluster/lease.py`).
 
-A holder keeps working for as long as its blocking query waits. But the servers may end its session after 4 s, and
-its locks are free after the default lock delay of 15 s. Within those 19 s, `consul lock` must get four errors, one a
-second, and then give its program 5 s to exit. So its retries must not wait for a leader either.
+A holder keeps working for as long as its blocking query waits, and retries a failed one. So its retries must not wait
+either. A read of keys keeps waiting if its watch shows that it concerns no lock (`caching/known_locks.py`).
 
-The servers' clock does not restart with the agent. Until a new agent has reached a leader, the requests therefore wait
-only briefly, unless its start has a later deadline (`agent/restarts.py`).
-
-A read of keys keeps waiting if its watch shows that it concerns no lock (`agent/cluster/caching/known_locks.py`).
+A new agent does not know the lease of the previous one. Until its first barrier, the requests therefore wait only
+briefly, unless its start has a later deadline (`agent/restarts.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NamedTuple
 
-from rostra.agent.cluster.caching.known_locks import KnownLocks
-from rostra.agent.cluster.caching.live import Live
-from rostra.agent.cluster.contact import FROZEN_S, Contact
+from rostra.agent.cluster.caching.cache import Results
+from rostra.agent.cluster.caching.known_locks import KeyQuery, KnownLocks
+from rostra.agent.cluster.contact import CURRENT_S, FIRST_CONTACT_S, Contact, Phase
+from rostra.agent.cluster.lease import Lease, WatchLease
 from rostra.agent.http.routing import Request, Response, Route
+from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.process import stored_sockets, systemd
+from rostra.server.state.engine.protocols import Query
+from rostra.server.state.key_value.kv import GetKey, ListKeys
+from rostra.wire.conventions.lock_timing import FROZEN_S, LEASE_S, WIND_DOWN_S
 from rostra.wire.errors import NoLeader
 
 #: The interval at which waiting requests are checked. It also paces a client that retries without a pause.
 CHECK_EVERY_S = 0.1
+#: The interval at which the reads that concern no lock are examined again.
+REVIEW_EVERY_S = 1.0
 #: The limit on watches that are examined in one step of the event loop.
 _WATCHES_PER_STEP = 16
 #: A holder sends its next request within this time, which exceeds the longest blocking query.
 HOLDER_S = 660.0
+#: A watch with more rows is not read again to prove that it has caught up. Only its own holders' keys are.
+COMPARED_ROWS_MAX = 1024
 
 _RENEW = "/v1/session/renew/{session}"
 _READS = frozenset(("/v1/kv/{key}", "/v1/session/info/{session}", "/v1/session/node/{node}", "/v1/session/list"))
@@ -41,29 +49,77 @@ def may_monitor_lock(request: Request, route: Route) -> bool:
     return query.has("consistent") or (query.has("index") and not query.has("stale") and not query.has("cached"))
 
 
-class LockClients:
-    """The waiting requests that may monitor a lock. They share one timer, which calls `on_failure` if they fail."""
+class _Subject(NamedTuple):
+    """What a request waits for. `query` is None for a renewal, and `min_index` is 0 unless the request blocks."""
 
-    def __init__(self, contact: Contact, on_failure: Callable[[], None], locks: KnownLocks) -> None:
+    lease: Lease
+    query: Query[object] | None
+    token: str
+    min_index: int
+
+
+class _Group:
+    """The waiting requests with one subject."""
+
+    def __init__(self, subject: _Subject) -> None:
+        self.subject = subject
+        self.requests: dict[asyncio.Timeout, Request] = {}
+        self.examined: object = None  # the versions from which it was last decided whether it concerns a lock
+        self.watch_lease: WatchLease | None = None
+
+
+class LockClients:
+    """The waiting requests that may monitor a lock. They share one timer.
+
+    `results_of(datacenter)` returns the results of a linked datacenter, or else those of this one. `on_overdue` must
+    take retries off the fast path, where they would wait for a leader.
+    """
+
+    def __init__(
+        self,
+        contact: Contact,
+        tasks: Tasks,
+        results_of: Callable[[str], Results],
+        on_overdue: Callable[[], None],
+        locks: KnownLocks,
+    ) -> None:
         self._contact = contact
-        self._on_failure = on_failure
+        self._tasks = tasks
+        self._results_of = results_of
+        self._on_overdue = on_overdue
         self._locks = locks
-        self._waiting: dict[asyncio.Timeout, Request] = {}
-        self._spared: dict[asyncio.Timeout, Request] = {}  # these concern no lock during this outage
+        self._home = self._new_lease(results_of(""), was_granted=False)
+        self._remote: dict[str, Lease] = {}  # by datacenter
+        self._waiting: dict[asyncio.Timeout, Request] = {}  # these are in no group yet
+        self._group_of: dict[asyncio.Timeout, _Group] = {}
+        self._groups: dict[_Subject, _Group] = {}
+        self._unexamined: dict[_Group, None] = {}
+        self._holders: dict[_Group, None] = {}  # the groups that may concern a lock
+        self._reviewed_at = contact.now()
+        self._is_overdue = False
         self._is_checking = False
         self._has_served = False
 
     def may_have_holders(self) -> bool:
         """Return whether a client of this agent may believe that it holds a lock."""
-        return (self._has_served or self._locks.has_acquisitions) and not self._contact.have_holders_stopped()
+        have_stopped = self._contact.now() - self._home.started_at >= self._contact.lease_s + WIND_DOWN_S
+        return (self._has_served or self._locks.has_acquisitions) and not have_stopped
+
+    def may_repeat(self, request: Request) -> bool:
+        """Return whether the agent has no leader, and a raised `session_failure_timeout` still protects the lock."""
+        lease = self._lease_of(request.query.get("dc"))
+        if self._contact.phase is Phase.CURRENT or self._duration_s(lease) <= LEASE_S:
+            return False
+        lease.keep()
+        return not self._has_expired(lease, lease.started_at)
 
     async def serve(self, request: Request, serving: Awaitable[Response]) -> Response:
-        """Return the result of `serving`. Raises NoLeader if the agent is without a leader for too long."""
+        """Return the result of `serving`. Raises NoLeader if the lease expires first."""
         self._has_served = True
         if request.method == "PUT" or (request.query.has("consistent") and request.query.has("index")):
             systemd.shorten_watchdog(FROZEN_S, for_s=HOLDER_S)
         if not self._is_checking:
-            self._check_later()
+            self._check_later(CHECK_EVERY_S)
         interrupt = asyncio.timeout(None)
         try:
             async with interrupt:
@@ -74,54 +130,142 @@ class LockClients:
                 raise NoLeader from None
             raise
         finally:
-            self._waiting.pop(interrupt, None)
-            self._spared.pop(interrupt, None)
+            if self._waiting.pop(interrupt, None) is None:
+                self._leave_group(interrupt)
             del interrupt  # it refers to the task, whose exception refers to this frame
 
-    def _check_later(self, delay_s: float = CHECK_EVERY_S) -> None:
+    def _check_later(self, delay_s: float) -> None:
         self._is_checking = True
         asyncio.get_running_loop().call_later(delay_s, self._check)
 
     def _check(self) -> None:
-        self._is_checking = False
-        is_outage = self._contact.is_past_lock_deadline(is_start_expected=bool(stored_sockets.left_s()))
-        if not is_outage:
-            self._waiting |= self._spared
-            self._spared.clear()
-        elif self._waiting or not self._spared:
-            self._fail_holders()
-        if is_outage and self._waiting:
-            self._check_later(0)
-        elif self._waiting or self._spared:
-            self._check_later()
+        try:
+            self._group_requests()
+            self._examine_groups()
+            self._fail_expired()
+        finally:
+            self._is_checking = False
+            if self._waiting or self._groups or (self._home.is_kept and not self._tasks.stopped):
+                self._check_later(0 if self._unexamined else CHECK_EVERY_S)
 
-    def _fail_holders(self) -> None:
-        verdicts: dict[Live[object], bool] = {}
-        while self._waiting and len(verdicts) < _WATCHES_PER_STEP:
-            interrupt, request = self._waiting.popitem()
-            if self._may_concern_lock(request, verdicts):
-                interrupt.reschedule(0)
-            else:
-                self._spared[interrupt] = request
-        self._on_failure()
+    def _group_requests(self) -> None:
+        """Put each new request into its group, and move those that have begun their read since the last check."""
+        new = self._waiting
+        self._waiting = {}
+        for unknown in [group for group in self._holders if group.subject.query is None]:
+            for interrupt, request in list(unknown.requests.items()):
+                if request.last_query is not None:
+                    self._leave_group(interrupt)
+                    new[interrupt] = request
+        for interrupt, request in new.items():
+            lease = self._lease_of(request.query.get("dc"))
+            subject = _Subject(lease, request.last_query, request.token, _index_of(request))
+            group = self._groups.get(subject)
+            if group is None:
+                group = self._groups[subject] = _Group(subject)
+                self._unexamined[group] = None
+            group.requests[interrupt] = request
+            self._group_of[interrupt] = group
 
-    def _may_concern_lock(self, request: Request, verdicts: dict[Live[object], bool]) -> bool:
-        if request.is_stored:  # `StoredSource` has decided
+    def _leave_group(self, interrupt: asyncio.Timeout) -> None:
+        group = self._group_of.pop(interrupt, None)
+        if group is not None:
+            del group.requests[interrupt]
+            if not group.requests:
+                del self._groups[group.subject]
+                self._unexamined.pop(group, None)
+                self._holders.pop(group, None)
+
+    def _lease_of(self, datacenter: str) -> Lease:
+        results = self._results_of(datacenter)
+        if results is self._home.results:
+            return self._home
+        lease = self._remote.get(datacenter)
+        if lease is None or lease.results is not results:
+            self._remote = {name: old for name, old in self._remote.items() if self._results_of(name) is old.results}
+            lease = self._remote[datacenter] = self._new_lease(results, was_granted=True)
+        return lease
+
+    def _new_lease(self, results: Results, *, was_granted: bool) -> Lease:
+        lease = Lease(self._contact, self._tasks, results, was_granted=was_granted)
+        lease.on_renewed = partial(self._renew_watches, lease)
+        return lease
+
+    def _examine_groups(self) -> None:
+        """Decide for some groups whether they may concern a lock."""
+        if not self._unexamined and self._contact.now() - self._reviewed_at >= REVIEW_EVERY_S:
+            self._reviewed_at = self._contact.now()
+            self._unexamined = dict.fromkeys(self._groups.values())
+        examined = 0
+        looked_at = 0
+        while self._unexamined and examined < _WATCHES_PER_STEP and looked_at < 16 * _WATCHES_PER_STEP:
+            group, _ = self._unexamined.popitem()
+            examined += self._examine(group)
+            looked_at += 1
+
+    def _examine(self, group: _Group) -> bool:
+        """Update `_holders` for one group. Return whether that needed a search of its rows."""
+        lease, query, token, index = group.subject
+        watch = lease.results.live_if_ready(query, token=token) if isinstance(query, KeyQuery) else None
+        if not isinstance(query, KeyQuery) or watch is None or index > watch.index:
+            group.examined = None
+            self._holders[group] = None
             return False
-        if request.key_read is None:
-            return True
-        results, query = request.key_read
-        watch: Live[object] | None = results.live_if_ready(query, token=request.token)
-        if watch is None or _has_seen_more(request, watch):
-            return True
-        if watch not in verdicts:
-            verdicts[watch] = self._locks.may_concern(query, watch)
-        return verdicts[watch]
-
-
-def _has_seen_more(request: Request, watch: Live[object]) -> bool:
-    """Return whether the client has read a newer result than the watch has."""
-    try:
-        return int(request.query.get("index") or 0) > watch.index
-    except ValueError:
+        versions = watch, watch.version, self._locks.version
+        if versions == group.examined:
+            return False
+        group.examined = versions
+        if self._locks.may_concern(query, watch):
+            self._holders[group] = None
+        else:
+            self._holders.pop(group, None)
+            group.watch_lease = None
         return True
+
+    def _fail_expired(self) -> None:
+        has_failed = False
+        for group in list(self._holders):
+            lease = group.subject.lease
+            lease.keep()
+            if self._has_expired(lease, (group.watch_lease or lease).started_at):
+                for interrupt, request in list(group.requests.items()):
+                    if not request.is_stored:  # `StoredSource` has decided that it concerns no lock
+                        self._leave_group(interrupt)
+                        interrupt.reschedule(0)
+                        has_failed = True
+        is_overdue = self._contact.now() - self._home.started_at >= CURRENT_S
+        if has_failed or (is_overdue and not self._is_overdue):
+            self._on_overdue()
+        self._is_overdue = is_overdue
+
+    def _has_expired(self, lease: Lease, started_at: float) -> bool:
+        now = self._contact.now()
+        if not self._home.was_granted and not stored_sockets.left_s():
+            return now - self._home.started_at >= FIRST_CONTACT_S
+        return now - started_at >= self._duration_s(lease)
+
+    def _duration_s(self, lease: Lease) -> float:
+        """Return the duration of a lease. Another datacenter does not know this node's `session_failure_timeout`."""
+        return self._contact.lease_s if lease is self._home else LEASE_S
+
+    def _renew_watches(self, renewed: Lease) -> None:
+        for group in self._holders:
+            lease, query, token, index = group.subject
+            if lease is renewed and query is not None and index:
+                group.watch_lease = group.watch_lease or WatchLease(lease, query, token, index)
+                group.watch_lease.renew(self._compared_parts(lease, query, token), self._contact.now())
+
+    def _compared_parts(self, lease: Lease, query: Query[object], token: str) -> list[Query[object]]:
+        """Return the queries whose results prove that the watch of `query` has caught up."""
+        watch = lease.results.live_if_ready(query, token=token)
+        is_small = isinstance(query, GetKey) or (watch is not None and len(watch.rows) <= COMPARED_ROWS_MAX)
+        if is_small:
+            return [query]
+        return [GetKey(key) for key in self._locks.acquired_under(query.prefix)] if isinstance(query, ListKeys) else []
+
+
+def _index_of(request: Request) -> int:
+    try:
+        return int(request.query.get("index") or 0)
+    except ValueError:
+        return 0

@@ -20,6 +20,7 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
+from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.access import READS, AccessRules
 from rostra.agent.http.admission.auth_throttle import DENIED_PER_SECOND, AuthThrottle
@@ -105,8 +106,10 @@ class HttpServer:
         self._denied_throttle = AuthThrottle(per_second=DENIED_PER_SECOND)
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
         self.fast_reads = FastReads(agent.results, agent.metrics)
-        # A retry on the fast path would wait for a leader.
-        self.lock_clients = LockClients(agent.contact, self.fast_reads.clear, agent.known_locks)
+        self._tasks = Tasks("http")
+        self.lock_clients = LockClients(
+            agent.contact, self._tasks, self._results_of, self.fast_reads.clear, agent.known_locks
+        )
         self._histograms: dict[str, Histogram] = {}
         self.first_reads = FirstReads(agent, self._routes, self.fast_reads, self._histogram)
         self.fast_writes = FastWrites(agent.servers, self._refused, self._histogram("PUT /v1/kv/{key}"))
@@ -127,7 +130,6 @@ class HttpServer:
         self._new_connection = partial(Connection, parts)
         self._listeners: list[asyncio.Server] = []
         self._closers: dict[tuple[str, int], Callable[[], object]] = {}
-        self._tasks = Tasks("http")
         self._unix_paths: list[str] = []
         self._offline = agent.offline if agent.offline and agent.offline.is_enabled else None
         self._offline_reads = (
@@ -335,10 +337,14 @@ class HttpServer:
             except NoLeader:
                 # Consul's Go client stops renewing a session if a renewal fails more than one TTL after the last
                 # success. So the request is repeated for as long as a raised failure timeout protects the lock.
-                if not (is_lock_client and self._agent.contact.is_within_raised_lock_deadline()):
+                if not (is_lock_client and self.lock_clients.may_repeat(request)):
                     raise
             self._deadlines.extend(REQUEST_S)
             await asyncio.sleep(LOCK_RETRY_S)
+
+    def _results_of(self, datacenter: str) -> Results:
+        site = self._agent.datacenters.known_site(datacenter)
+        return self._agent.results if site is None else site.results
 
     def _needs_servers(self, request: Request, route: Route) -> bool:
         """Return whether a request about keys or sessions depends on this cluster's servers."""

@@ -33,8 +33,8 @@ from rostra.runtime.process import syscalls
 
 #: Time between SIGTERM and SIGKILL.
 GRACE_S = 5.0
-#: The lock counts as lost this long after its last confirmation. With GRACE_S, that is less than the 4 s in which a
-#: node fails plus the lock delay of 15 s.
+#: The lock counts as lost this long after its last confirmation. With GRACE_S, that is the 18 s for which the servers
+#: keep a lost lock closed.
 UNCONFIRMED_S = 13.0
 CONFIRM_EVERY_S = 2.0
 _NOT_TAKEN = "Shutdown triggered or timeout during lock acquisition"
@@ -259,7 +259,7 @@ def _shown(about: dict[str, Any]) -> str:
     else:
         lines.append(("Held by", "nobody"))
         if about["ClosedFor"]:
-            lines.append(("Closed", f"for another {about['ClosedFor']}: the lock-delay of the last session"))
+            lines.append(("Closed", f"for another {about['ClosedFor']}: until its last holder must have stopped"))
     if last := about["LastHold"]:
         lines += [("Last hold", f"{last['Since'] or '?'} to {last['Until']}: {last['Reason']}"), ("By", _session(last))]
     return wide_columns(lines)

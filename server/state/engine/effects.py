@@ -36,11 +36,18 @@ class SessionEnded(Struct):
     session_id: str
 
 
-class LockReleased(Struct):
-    """The session that held `key` has ended. Nobody may acquire the key for `delay_ms`."""
+class LockClosed(Struct):
+    """Nobody may acquire `key` for `closed_ms`. A restart of the agent on `node` prolongs that."""
 
     key: str
-    delay_ms: int
+    closed_ms: int
+    node: str = ""
+
+
+class LockOpened(Struct):
+    """The closed time of `key` has passed on the leader. Its timer ends."""
+
+    key: str
 
 
 class TreeDeleted(Struct):
@@ -159,7 +166,8 @@ Effect = (
     SessionCreated
     | SessionRenewed
     | SessionEnded
-    | LockReleased
+    | LockClosed
+    | LockOpened
     | TreeDeleted
     | PermissionsChanged
     | NameBound
@@ -183,7 +191,7 @@ Effect = (
 )
 Effects = Sequence[Effect]
 #: Effects that only set a timer. A large command has many, so it reports them in steps, and observers can miss them.
-TIMER_EFFECTS = (LockReleased, SessionCreated, SessionEnded, SessionRenewed)
+TIMER_EFFECTS = (LockClosed, LockOpened, SessionCreated, SessionEnded, SessionRenewed)
 
 
 def may_include(effects: Effects, kinds: Set[type[Effect]]) -> bool:

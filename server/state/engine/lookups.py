@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from rostra.server.state.federation.replication import ReplicationRow
     from rostra.server.state.federation.site_trust import NodeSiteRootsRow, SiteReportRow, SiteTrustRow
     from rostra.server.state.history.versions import GapRow, LimitsRow, ScopeRow
-    from rostra.server.state.key_value.lock import HoldRow, PastHoldRow
+    from rostra.server.state.key_value.lock import ClosedLockRow, HoldRow, PastHoldRow
     from rostra.server.state.membership.cluster_ca import ClusterCaRow
     from rostra.server.state.membership.join_token import JoinTokenRow
     from rostra.server.state.membership.revoked import RevokedRow
@@ -109,6 +109,7 @@ class Lookups:
 
     bindings: KeyedTable[str, BindingRow]
     checks: KeyedTable[Pair, CheckRow]
+    closed_locks: KeyedTable[str, ClosedLockRow]
     coordinates: KeyedTable[str, CoordinateRow]
     counters: KeyedTable[str, int]
     entries: KeyedTable[EntryKey, ConfigEntryRow]

@@ -27,7 +27,7 @@ from rostra.server.state.engine.signals import Listing
 from rostra.server.state.engine.transaction import Leader, Tables, Tx, UnfilteredQuery, View
 from rostra.server.state.engine.watch_keys import after_prefix, directory_of, parent_directories
 from rostra.server.state.key_value.kv_folders import Folders, folders_for
-from rostra.server.state.key_value.lock import DELETED, Ending, begin_hold, end_hold
+from rostra.server.state.key_value.lock import ALL_KEYS, DELETED, RELEASED, Ending, begin_hold, lose_lock, session_of
 from rostra.wire.errors import BadRequest
 
 FLAGS_MAX = (1 << 64) - 1
@@ -78,6 +78,9 @@ class SetKey(Struct, frozen=True):
             if session and session != self.acquire:
                 return False
             if not session:
+                closed = tx.tables.closed_locks.rows
+                if self.key in closed or ALL_KEYS in closed:  # the loss was still in the Raft log at `before_log`
+                    return False
                 # A fencing token: higher than any that this key had before a restore.
                 session = self.acquire
                 lock_index = max(lock_index, tx.tables.replaced.get("", 0)) + 1
@@ -101,7 +104,7 @@ class SetKey(Struct, frozen=True):
         if self.acquire and (old is None or not old.session):
             begin_hold(tx, self.key)
         elif self.release:
-            end_hold(tx, self.key, self.release, Ending("released"))
+            lose_lock(tx, self.key, session_of(tx.tables, self.release), RELEASED)
         write_row(tx, row, old)
         return True
 
@@ -358,11 +361,11 @@ def write_row(tx: Tx, row: KVRow, old: KVRow | None) -> None:
 def remove_row(tx: Tx, key: str, ending: Ending = DELETED) -> None:
     """Delete an existing KV key and leave a tombstone.
 
-    If the key is locked, `ending` is recorded in the lock history as the reason why its holder lost the lock.
+    If the key is locked, `ending` is the reason why its holder lost the lock.
     """
     tables = tx.tables
     tx.put(tables.tombstones, key, tx.index)
     old = tx.delete(tables.kv, key)
     if old is not None and old.session:
-        end_hold(tx, key, old.session, ending)
+        lose_lock(tx, key, session_of(tables, old.session), ending)
     tx.keys.append(key)

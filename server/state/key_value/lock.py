@@ -1,22 +1,43 @@
-"""Lock history for operators: since when a key's lock has been held, and why the previous holder lost it.
+"""The loss of a lock: `lose_lock` keeps the lock closed until its holder must have stopped, and records the history.
 
-A *hold* is the period during which one session has a lock. The history is only informational: the lock itself is the
-session ID in the key's row (`kv.py`). The newest 1,024 ended holds are kept, even for deleted keys. Servers of the
-first release lack these tables, so nothing is recorded until all servers are upgraded.
+The lock itself is the session ID in the key's row (`kv.py`). Whatever removes that ID calls `lose_lock`.
+
+A *closed* lock cannot be acquired (`wire/conventions/lock_timing.py`). Its row in `closed_locks` survives restores and
+changes of leader. Only the leader knows when the time has passed, and then proposes `OpenLocks`. A short `LockDelay`,
+or a lower feature level, gets no row: only the servers' timers refuse the acquisition.
+
+A *hold* is the period during which one session has a lock. The newest 1,024 ended holds are kept for operators, even
+for deleted keys. Servers of the first release lack these tables, so nothing is recorded until all servers are upgraded.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypedDict
+from typing import ClassVar, NamedTuple, TypedDict
 
+from msgspec import Struct
 from sortedcontainers import SortedList
 
+from rostra.server.state.engine.effects import LockClosed, LockOpened
+from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.resource import Resource, Table
-from rostra.server.state.engine.rows import KVRow, SessionRow
-from rostra.server.state.engine.transaction import Tables, Tx
+from rostra.server.state.engine.rows import KVRow, MemberRow, SessionRow
+from rostra.server.state.engine.transaction import ServerCommand, Tables, Tx
+from rostra.wire.conventions.lock_timing import LOCK_DELAY_DEFAULT_MS, closed_ms
 
 SINCE_LEVEL = 3
+CLOSED_LOCKS_LEVEL = 11
 PAST_HOLDS_KEPT = 1024
+#: In `closed_locks`, this key closes every free lock. No KV key has that name.
+ALL_KEYS = ""
+
+
+class ClosedLockRow(NamedTuple):
+    """A lock that was closed at `modify_index`, when `session` lost it."""
+
+    key: str
+    modify_index: int
+    closed_ms: int
+    session: str = ""
 
 
 class HoldRow(NamedTuple):
@@ -36,16 +57,23 @@ class Ending(NamedTuple):
     - "destroyed" or "expired": the session was destroyed, or its TTL expired.
     - "check-critical" or "check-gone": a check of the session failed or was removed. `about` is that check's ID.
     - "node-gone": the session's node was removed.
+    - "restored": a snapshot restore has replaced the key.
 
-    `lock_delay_ms` is how long the lock cannot be acquired afterwards.
+    `lock_delay_ms` is the lock delay in the history. `silence_ms` is for how long, at least, the leader had not heard
+    from the session's node.
     """
 
     why: str
     about: str = ""
     lock_delay_ms: int = 0
+    silence_ms: int = 0
 
 
+RELEASED = Ending("released")
 DELETED = Ending("deleted")
+RESTORED = Ending("restored")
+#: Holders give up their own locks in these ways, and the servers cannot tell who asked. So the lock is free at once.
+_VOLUNTARY = (RELEASED.why, DELETED.why)
 
 
 class PastHoldRow(NamedTuple):
@@ -67,14 +95,44 @@ class PastHoldRow(NamedTuple):
     lock_delay_ms: int
 
 
-class LockResource(Resource):
-    """The tables of each lock's current and previous holder, by KV key."""
+class OpenLocks(Struct, ServerCommand, frozen=True):
+    """Open closed locks, each given as (key, modify index of its row). One that was closed again stays closed."""
+
+    kind: ClassVar[str] = "lock.open"
+    since: ClassVar[int] = 11
+    locks: tuple[tuple[str, int], ...]
+
+    def apply(self, tx: Tx) -> None:
+        for key, index in self.locks:
+            row = tx.tables.closed_locks.get(key)
+            if row is not None and row.modify_index == index:
+                tx.delete(tx.tables.closed_locks, key)
+                tx.effect(LockOpened(key))
+
+
+class CloseAllLocks(Struct, ServerCommand, frozen=True):
+    """Close every free lock, because a recovery may have lost its acquisition."""
+
+    kind: ClassVar[str] = "lock.close-all"
+    since: ClassVar[int] = 11
+    closed_ms: int
+
+    def apply(self, tx: Tx) -> None:
+        tx.put(tx.tables.closed_locks, ALL_KEYS, ClosedLockRow(ALL_KEYS, tx.index, self.closed_ms))
+        tx.effect(LockClosed(ALL_KEYS, self.closed_ms))
+
+
+class LockResource(Resource, commands=(OpenLocks, CloseAllLocks)):
+    """The tables of closed locks, and of each lock's current and previous holder, by KV key."""
 
     def declare(self) -> None:
         self.past_holds_by_age: SortedList = SortedList()  # (index of the end, key)
         self.holds: Table[str, HoldRow] = Table("holds", HoldRow, key=lambda row: row.key)
         self.past_holds: Table[str, PastHoldRow] = Table(
             "past-holds", PastHoldRow, self._past_hold_changed, key=lambda row: row.key
+        )
+        self.closed_locks: Table[str, ClosedLockRow] = Table(
+            "closed-locks", ClosedLockRow, key=lambda row: row.key, stays=True
         )
 
     def _past_hold_changed(self, key: str, old: PastHoldRow | None, new: PastHoldRow | None) -> None:
@@ -90,20 +148,46 @@ def begin_hold(tx: Tx, key: str) -> None:
         tx.put(tx.tables.holds, key, HoldRow(key, tx.index, tx.at_ms))
 
 
-def end_hold(tx: Tx, key: str, session_id: str, ending: Ending) -> None:
-    """Record that a session has lost the lock on `key`.
+def lose_lock(tx: Tx, key: str, holder: SessionRow, ending: Ending) -> None:
+    """Close the lock that `holder` has lost, unless it was released or deleted, and add the loss to the history."""
+    if tx.tables.level >= SINCE_LEVEL:
+        _end_hold(tx, key, holder, ending)
+    if ending.why not in _VOLUNTARY:
+        close_lock(tx, key, holder, ending.silence_ms)
 
-    Call this before the session is deleted, so that its name and node are recorded. After a restore, the session may
-    already be missing.
-    """
+
+def close_lock(tx: Tx, key: str, holder: SessionRow, silence_ms: int = 0) -> None:
+    """Keep a lock closed until `holder` must have stopped."""
     tables = tx.tables
-    if tables.level < SINCE_LEVEL:
+    if holder.lock_delay_ms < LOCK_DELAY_DEFAULT_MS:
+        if holder.lock_delay_ms:
+            tx.effect(LockClosed(key, holder.lock_delay_ms))
         return
+    member = member_of(tables, holder.node)
+    for_ms = closed_ms(holder.lock_delay_ms, member.session_failure_timeout_ms if member else 0, silence_ms)
+    tx.effect(LockClosed(key, for_ms, holder.node))
+    if tables.level >= CLOSED_LOCKS_LEVEL:
+        earlier = tables.closed_locks.get(key)
+        longest_ms = max(for_ms, earlier.closed_ms if earlier else 0)
+        tx.put(tables.closed_locks, key, ClosedLockRow(key, tx.index, longest_ms, holder.id))
+
+
+def session_of(tables: Lookups, session_id: str) -> SessionRow:
+    """Return a holder's session. If it is missing, return one with the defaults."""
+    return tables.sessions.get(session_id) or SessionRow(session_id, "")
+
+
+def member_of(tables: Tables, node: str) -> MemberRow | None:
+    """Return the member whose node in the catalog has this name."""
+    return next((one for one in tables.members_like(node, "", "") if one.name.lower() == node.lower()), None)
+
+
+def _end_hold(tx: Tx, key: str, session: SessionRow, ending: Ending) -> None:
+    tables = tx.tables
     began = tx.delete(tables.holds, key) or HoldRow(key, 0, 0)
-    session = tables.sessions.get(session_id) or SessionRow(session_id, "")
     ended = PastHoldRow(
         key=key,
-        session=session_id,
+        session=session.id,
         session_name=session.name,
         node=session.node,
         since_index=began.since_index,

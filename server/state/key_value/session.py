@@ -2,8 +2,7 @@
 
 A session belongs to a node. The session ends when the node is removed, when one of the session's checks fails or is
 removed, when its TTL expires, or on request. Its prepared queries are then deleted, and the keys that it locked are
-released or deleted. Those keys cannot be acquired again during the session's lock delay. The leader enforces that delay
-by its own clock, before it appends an acquire to the Raft log.
+released or deleted. Their locks then stay closed for at least the session's lock delay (`lock.py`).
 
 The leader also tracks TTLs. When a TTL expires, the leader proposes `ExpireSession` with the index of the last renewal
 that it saw. The command does nothing if the session was renewed since.
@@ -15,20 +14,21 @@ when such a session is created, and becomes critical when such a session ends.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.discovery.prepared_query import end_queries_of
 from rostra.server.state.engine.cursors import scan, scan_group
-from rostra.server.state.engine.effects import LockReleased, SessionCreated, SessionEnded, SessionRenewed
+from rostra.server.state.engine.effects import SessionCreated, SessionEnded, SessionRenewed
 from rostra.server.state.engine.resource import Pair, Resource, Table, add, take
 from rostra.server.state.engine.rows import SessionRow, session_row
 from rostra.server.state.engine.transaction import PublicQuery, ServerCommand, Tables, Tx, View
 from rostra.server.state.key_value import kv
-from rostra.server.state.key_value.lock import Ending, end_hold
+from rostra.server.state.key_value.lock import Ending, lose_lock
 from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.feature_level import Since
 
 LOCK_DELAY_MS_MAX = 60_000
 SESSION_CHECKS_SINCE = 4
@@ -119,18 +119,19 @@ class ExpireSession(Struct, ServerCommand, frozen=True):
     """End a session whose TTL has expired.
 
     `seen_index` is the index of the last renewal that the leader saw. If the session was renewed after that, nothing
-    happens and the result is False.
+    happens and the result is False. `silence_ms` is for how long the leader has not heard from the session's node.
     """
 
     kind: ClassVar[str] = "session.expire"
     id: str
     seen_index: int
+    silence_ms: Annotated[int, Since(11)] = 0
 
     def apply(self, tx: Tx) -> bool:
         seen = seen_index(tx.tables, self.id)
         if seen is None or seen > self.seen_index:
             return False
-        end_session(tx, self.id, Ending("expired"))
+        end_session(tx, self.id, Ending("expired", silence_ms=self.silence_ms))
         return True
 
 
@@ -272,8 +273,7 @@ def _remove(tx: Tx, session_id: str, ending: Ending) -> None:
         else:
             held = tables.kv.rows[key]
             kv.write_row(tx, held._replace(session="", modify_index=tx.index), held)
-            end_hold(tx, key, session_id, ending)
-        tx.effect(LockReleased(key, row.lock_delay_ms))
+            lose_lock(tx, key, row, ending)
     end_queries_of(tx, session_id)
     tx.delete(tables.sessions, session_id)
     tx.delete(tables.renewals, session_id)

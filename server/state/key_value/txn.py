@@ -17,7 +17,7 @@ from msgspec import Struct
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.refusal import refusal
 from rostra.server.state.discovery.catalog import Deregister, Register, find
-from rostra.server.state.engine.effects import LockReleased
+from rostra.server.state.engine.effects import LockClosed
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.protocols import Command
 from rostra.server.state.engine.resource import R, Resource
@@ -306,9 +306,7 @@ def _is_released(tx: Tx, key: str) -> bool:
     """Return True if an earlier operation of the transaction ended the session that held `key`, starting a lock
     delay.
     """
-    return any(
-        isinstance(effect, LockReleased) and effect.key == key and effect.delay_ms for effect in paced(tx.effects)
-    )
+    return any(isinstance(effect, LockClosed) and effect.key == key for effect in paced(tx.effects))
 
 
 def _refusal(part: Any) -> str:

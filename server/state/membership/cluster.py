@@ -24,7 +24,10 @@ from rostra.server.state.engine.rows import ClusterRow, MemberRow
 from rostra.server.state.engine.transaction import PublicQuery, ServerCommand, Tx, View
 from rostra.server.state.federation.independence import INDEPENDENCE_LEVEL, is_independent, record_independence
 from rostra.server.state.federation.lineage import LINEAGE_LEVEL, record_first_lineage
+from rostra.server.state.key_value.lock import CLOSED_LOCKS_LEVEL, Ending
+from rostra.server.state.key_value.session import end_session
 from rostra.wire.codec import Unknown
+from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
 
@@ -110,6 +113,7 @@ class BindNode(Struct, ServerCommand, frozen=True):
                     " alive until it has been silent for some seconds: if this one replaces it, repeat it then (a"
                     " client does so by itself); else choose another node name"
                 )
+            _end_raised_sessions(tx, old)
             old = None
         row = old or MemberRow(self.name, self.node_id, self.role, self.address, self.key_hash)
         put_member(
@@ -179,6 +183,7 @@ class ForgetNode(Struct, ServerCommand, frozen=True):
         if old is not None:
             if old.voter:
                 raise Conflict(f"{self.name!r} is a voting server: remove it from the cluster first")
+            _end_raised_sessions(tx, old)
             tx.delete(tx.tables.members, self.name)
             tx.invalidate("table:cluster", self.name)
         return True
@@ -364,3 +369,14 @@ def put_member(tx: Tx, row: MemberRow) -> None:
         row = row._replace(modify_index=tx.index)
     tx.put(tx.tables.members, row.name, row)
     tx.invalidate("table:cluster", row.name)
+
+
+def _end_raised_sessions(tx: Tx, member: MemberRow) -> None:
+    """End the sessions of a member before its row goes, if only that row says how long their locks must stay closed."""
+    tables = tx.tables
+    if tables.level < CLOSED_LOCKS_LEVEL or member.session_failure_timeout_ms <= SESSION_FAILURE_DEFAULT_S * 1000:
+        return
+    listed = tables.nodes.get(tables.node_name(member.name))
+    if listed is not None and listed.id in ("", member.node_id.lower()):
+        for session_id in list(tables.sessions_on.get(listed.name, ())):
+            end_session(tx, session_id, Ending("node-gone"))

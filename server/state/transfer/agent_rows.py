@@ -14,6 +14,7 @@ from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Pair, Table
 from rostra.server.state.engine.rows import NodeRow
 from rostra.server.state.engine.transaction import Tables, Tx
+from rostra.server.state.key_value.lock import CLOSED_LOCKS_LEVEL
 from rostra.server.state.key_value.session import end_sessions_of_check
 
 #: The feature level from which a restore keeps these rows.
@@ -67,6 +68,8 @@ def _keep_node(tx: Tx, current: Tables, node: NodeRow) -> None:
     _follow_sessions(tx, current, node.name, name)
     for _, check_id in saved_checks:
         statuses = [restored.checks.rows[key].status for key in restored.checks_like(name, check_id)]
+        if statuses and check_id == SERF_HEALTH and restored.level >= CLOSED_LOCKS_LEVEL:
+            continue  # the leader ends the sessions of a failed node, after its failure timeout
         if not statuses or "critical" in statuses:
             end_sessions_of_check(tx, name, check_id, "check-critical" if statuses else "check-gone")
 

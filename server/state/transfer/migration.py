@@ -16,10 +16,10 @@ from rostra.server.state.engine.effects import BecameHome, MigrationBegun, Sessi
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Resource, Table
-from rostra.server.state.engine.rows import KVRow, SessionRow, session_row
+from rostra.server.state.engine.rows import KVRow, session_row
 from rostra.server.state.engine.transaction import PublicQuery, ServerCommand, Tables, Tx, UnfilteredQuery, View
 from rostra.server.state.key_value.kv import IMPORTED, remove_row, write_row
-from rostra.server.state.key_value.lock import Ending, begin_hold, end_hold
+from rostra.server.state.key_value.lock import Ending, begin_hold, lose_lock, session_of
 from rostra.server.state.key_value.session import end_session, touch_session
 from rostra.server.state.transfer.restore import INDEX_MARGIN
 from rostra.wire.errors import Conflict
@@ -175,6 +175,8 @@ class SetPhase(Struct, ServerCommand, frozen=True):
         for key, past in paced(sorted(tables.past_holds.rows.items())):
             if past.lock_delay_ms and key not in delays:
                 tx.put(tables.past_holds, key, past._replace(lock_delay_ms=0))
+        for key in paced(sorted(tables.closed_locks.rows.keys() - delays.keys())):
+            tx.delete(tables.closed_locks, key)
         tx.effect(BecameHome(self.lock_delays))
         _raise_index(tx, self.consul_index)
 
@@ -243,7 +245,7 @@ def _import_key(tx: Tx, row: KVRow) -> None:
     before = old or KVRow(row.key, b"")
     was_held_meanwhile = not row.session and row.lock_index > before.lock_index
     if was_held_meanwhile or before.session not in ("", row.session):
-        end_hold(tx, row.key, before.session, _ending(tables, "released", before.session))
+        lose_lock(tx, row.key, session_of(tables, before.session), _ending(tables, "released", before.session))
     if row.session not in ("", before.session):
         begin_hold(tx, row.key)
     write_row(tx, row, old)
@@ -251,8 +253,7 @@ def _import_key(tx: Tx, row: KVRow) -> None:
 
 def _ending(tables: Tables, why: str, session_id: str) -> Ending:
     """Assume that a lock delay began in Consul. The cut-over asks Consul which of these delays are real."""
-    session = tables.sessions.get(session_id) or SessionRow(session_id, "")
-    return Ending(why, lock_delay_ms=session.lock_delay_ms)
+    return Ending(why, lock_delay_ms=session_of(tables, session_id).lock_delay_ms)
 
 
 class CurrentPhase(Struct, PublicQuery, UnfilteredQuery, frozen=True):

@@ -6,7 +6,8 @@ cluster itself are kept: its members, their keys and the deduplication table. Th
 (PARTS) are also kept if the snapshot has none. The new index is higher than those of both the old state and the
 snapshot, so that a blocking query's index never decreases.
 
-The catalog rows that agents own are kept too (`agent_rows.py`).
+The catalog rows that agents own are kept too (`agent_rows.py`). Locks that change their holder are closed
+(`restored_locks.py`).
 
 A secondary also keeps its copy of what the primary owns, because the snapshot's copy may lack revocations.
 """
@@ -18,6 +19,7 @@ from typing import Annotated, Any, ClassVar
 
 from msgspec import Struct
 
+from rostra.server.state.engine.effects import LockClosed
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Resource, Table
@@ -29,8 +31,10 @@ from rostra.server.state.federation.lineage import LINEAGE_LEVEL, last_replicate
 from rostra.server.state.federation.primary import followed, has_reached_primary
 from rostra.server.state.federation.replication import REPLICATED, Change, is_replicated, overwrite, table_of
 from rostra.server.state.history.restoring import adapt_history, add_gaps
+from rostra.server.state.key_value.lock import CLOSED_LOCKS_LEVEL, close_lock
 from rostra.server.state.membership.departure import SettleTokens
 from rostra.server.state.transfer.agent_rows import AGENT_ROWS_LEVEL, keep_agent_rows
+from rostra.server.state.transfer.restored_locks import displaced_holders, take_displaced_locks
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
 
@@ -110,6 +114,9 @@ class ReplaceState(Struct, ServerCommand, frozen=True):
         add_gaps(new, loaded.index, index, tx.at_ms)
         adapt_history(new, tables, index, tx.at_ms, keeps_replicated=keeps_replicated(tables))
         take_over(new, tables, keeps_replicated=keeps_replicated(tables))
+        if tables.level < CLOSED_LOCKS_LEVEL:  # this starts only timers, so the state equals that of older servers
+            for key, holder in displaced_holders(tables, new):
+                close_lock(tx, key, holder)
         if tables.level >= AGENT_ROWS_LEVEL:
             _adapt_to_agents(tx, new, index, is_foreign=bool(self.index))
         if is_newly_independent(new):
@@ -183,12 +190,15 @@ def take_over(new: Tables, old: Tables, *, keeps_replicated: bool = False) -> No
 
 
 def _adapt_to_agents(tx: Tx, new: Tables, index: int, *, is_foreign: bool) -> None:
-    """Make the restored catalog and generated tokens agree with the current agents, before any reader sees them."""
+    """Make the restored locks, catalog and generated tokens agree with the current agents, before readers see them."""
     changes = Tx(new)
     changes.begin(index, tx.cluster_id, tx.at_ms, tx.actor)
+    if new.level >= CLOSED_LOCKS_LEVEL:
+        take_displaced_locks(changes, tx.tables)
     keep_agent_rows(changes, tx.tables, is_foreign=is_foreign)
     SettleTokens().apply(changes)
-    # The store commits only `tx`. It needs no effects, because a restore counts as every kind of effect.
+    # The store commits only `tx`. It needs only timers, because a restore counts as every other kind of effect.
+    tx.effects += [effect for effect in paced(changes.effects) if isinstance(effect, LockClosed)]
     for watch_key, _ in paced(changes.invalidated):
         new.record_change(watch_key, index)
     for key in paced(changes.keys):

@@ -247,5 +247,5 @@ WITHOUT_EXAMPLE = """
     site-trust.node site-trust.report site-trust.set state.raise-index state.unstage acl.localize-tokens
     lineage.begin-term
     departure.count departure.forget departure.remove departure.settle departure.suspend departure.usage
-    failure.end-sessions failure.node
+    failure.end-sessions failure.node lock.close-all lock.open
 """

@@ -195,9 +195,9 @@ def test_waiting_client_gets_an_error_if_the_start_outlasts_the_deadline() -> No
 def test_session_renewal_shortens_the_watchdog(processes: Processes, systemd: Systemd) -> None:
     agent = processes.agent("a1", "-dev", env={"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": "30000000"})
     eventually("it is ready", lambda: "WATCHDOG=1" in systemd.hear() and agent.answers(), 20)
-    assert "WATCHDOG_USEC=14000000" not in systemd.hear()
+    assert "WATCHDOG_USEC=12000000" not in systemd.hear()
     agent.api.put("/v1/session/renew/adf4238a-882b-9ddc-4a9d-5b6758e4159e")
-    eventually("the timeout is shorter", lambda: "WATCHDOG_USEC=14000000" in systemd.hear())
+    eventually("the timeout is shorter", lambda: "WATCHDOG_USEC=12000000" in systemd.hear())
     assert systemd.stop(agent.process) == 0
 
 

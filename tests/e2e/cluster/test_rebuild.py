@@ -126,9 +126,10 @@ def test_a_lost_cluster_is_rebuilt_and_its_clients_reconnect(processes: Processe
         watch = pool.submit(eventually, "the watch returns", watched, 60)
         new_admin, for_servers = secrets_in(rebuild(s1, key, snapshot))
         assert echoes(c1, upstream)
-        s1.start()
+        rebuilt = s1.start()
         assert watch.result() == "saved"
     eventually("the new token works", lambda: api_of(s1).get(f"/v1/kv/a?raw&token={new_admin}").text == "saved", 20)
+    assert "no lock can be acquired" in rebuilt.log
     assert api_of(s1).get("/v1/connect/ca/roots").json() == roots
     assert api_of(s1).get(f"/v1/acl/token/{mesh['AccessorID']}?{asks}").json()["SecretID"] == mesh["SecretID"]
     assert api_of(c1).get(f"/v1/agent/connect/ca/leaf/new?{asks}").status == 200

@@ -29,7 +29,7 @@ from rostra.server.state.federation import (
 )
 from rostra.server.state.history import commands as history
 from rostra.server.state.history import rollback, undo
-from rostra.server.state.key_value import kv, session, txn
+from rostra.server.state.key_value import kv, lock, session, txn
 from rostra.server.state.key_value.kv import DeleteKey
 from rostra.server.state.key_value.txn import Transact, transact
 from rostra.server.state.membership import cluster, cluster_ca, departure, failure, join_token, operator, revoked
@@ -211,6 +211,8 @@ SAMPLES = {
         departure.RemoveMember("n1", "k1", 7),
         departure.ForgetHolders((("n1", "k1"),)),
         departure.SettleTokens(),
+        lock.OpenLocks((("a", 7),)),
+        lock.CloseAllLocks(18_000),
         failure.FailNode("n1"),
         failure.EndFailedSessions("n1", 7, ("s1",)),
         workload_tokens.LocalizeTokens((("a1", "a2"),)),

@@ -59,6 +59,8 @@ async def test_raised_failure_timeout_holds_the_requests_of_holders(serve, rpc, 
     contact.leader_reported()
     contact.session_timeout_s = timeout_s
     api = await serve(contact=contact)
+    for send_barrier in contact.on_ping:
+        send_barrier()
     session = await create(api)
 
     async def fail_once(*arguments, **options):

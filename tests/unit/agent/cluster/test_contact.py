@@ -62,39 +62,15 @@ def test_time_since_a_long_outage(history: str, expected_s: float) -> None:
 
 
 @pytest.mark.parametrize(
-    ("history", "is_start_expected", "expected"),
-    [
-        ("leader lost failed 8.9", False, False),
-        ("leader lost 9", False, True),
-        ("leader 9", False, True),  # the servers do not know that the agent only stalled
-        ("0.9", False, False),
-        ("1", False, True),
-        ("8.9", True, False),
-        ("9", True, True),
-    ],
+    ("timeout_s", "has_foreign_sessions", "lease_s"), [(0, False, 9), (4, False, 9), (40, False, 39), (40, True, 9)]
 )
-def test_lock_deadline(history: str, is_start_expected: bool, expected: bool) -> None:
-    assert after(history).is_past_lock_deadline(is_start_expected=is_start_expected) == expected
-
-
-@pytest.mark.parametrize(
-    ("timeout_s", "has_foreign_sessions", "deadline_s"), [(0, False, 9), (4, False, 9), (40, False, 39), (40, True, 9)]
-)
-def test_lock_deadline_follows_a_longer_session_timeout(
-    timeout_s: float, has_foreign_sessions: bool, deadline_s: float
-) -> None:
-    now = [0.0]
-    contact = Contact(lambda: now[0])
-    contact.leader_reported()
+def test_lease_follows_a_longer_session_timeout(timeout_s: float, has_foreign_sessions: bool, lease_s: float) -> None:
+    contact = Contact.established()
     contact.session_timeout_s = timeout_s
     contact.has_foreign_sessions = has_foreign_sessions
-    now[0] = deadline_s - 0.1
-    assert not contact.is_past_lock_deadline(is_start_expected=False)
-    now[0] = deadline_s
-    assert contact.is_past_lock_deadline(is_start_expected=False)
-    assert not contact.have_holders_stopped()
+    assert contact.lease_s == lease_s
 
 
 def test_thresholds_are_listed_in_ascending_order() -> None:
-    values = [value for name, value in vars(thresholds).items() if name.endswith("_S") and "SESSION" not in name]
+    values = [value for name, value in vars(thresholds).items() if name.endswith("_S")]
     assert values == sorted(values)

@@ -359,10 +359,10 @@ async def test_malformed_write_is_refused_before_waiting_for_a_leader() -> None:
 # -- what the leader decides before the log ---------------------------------------------------------------------------
 
 
-async def _locked_and_lost(clock: Time) -> ServerNode:
+async def _locked_and_lost(clock: Time, level: int = LEVEL) -> ServerNode:
     """A lock whose session has just ended, so that nobody may take it for a while."""
     node = server(clock=clock)
-    node.apply([encode_entry(RaiseLevel(LEVEL), cluster_id=CLUSTER)])
+    node.apply([encode_entry(RaiseLevel(level), cluster_id=CLUSTER)])
     for at, command in enumerate(
         (
             Register("n1", "10.0.0.1"),
@@ -382,19 +382,19 @@ async def test_lock_delay_blocks_acquisition() -> None:
     node = await _locked_and_lost(clock)
     assert await write(node, SetKey("lock", b"mine", acquire="next")) is False
     assert value_of(node, "lock") == b""
-    clock.now += 15.1
+    clock.now += 18.1
     kind, args = encode_value(SetKey("lock", b"mine", acquire="next"))
     assert await node.write(("client", 8, 8), kind, args) is True
 
 
 async def test_new_leader_grants_no_lock_until_it_knows_the_delays() -> None:
     node = await _locked_and_lost(Time())
-    delays, node.lock_delays = node.lock_delays, {}  # the end of the session is in its log, and not applied yet
+    node.lock_timers.open("lock")  # the end of the session is in its log, and not applied yet
     log_of(node).is_established = False
     taking = asyncio.ensure_future(write(node, SetKey("lock", b"mine", acquire="next"), hold_s=5))
     await eventually(lambda: node.forwarder._waiting)
     assert not taking.done()
-    node.lock_delays = delays
+    node.lock_timers.close("lock", 18)
     log_of(node).is_established = True
     assert await taking is False
 
@@ -574,18 +574,27 @@ async def test_snapshot_during_a_first_result_yields_the_new_state() -> None:
             await asyncio.sleep(0)
 
 
-async def test_snapshot_restarts_session_ttls_and_keeps_lock_delays() -> None:
+async def test_snapshot_restarts_closed_locks_in_full_whatever_the_wall_clock_says() -> None:
     clock = Time()
     ahead = await _locked_and_lost(clock)
+    behind = server(clock=clock, wall=lambda: 1_800_000_000.0)
+    clock.now += 3
+    install(ahead, behind)
+    assert behind.lock_timers.running() == {"lock": 18}
+
+
+async def test_snapshot_restarts_session_ttls_and_estimates_lock_delays_without_a_row() -> None:
+    clock = Time()
+    ahead = await _locked_and_lost(clock, level=10)
     behind = server(clock=clock, wall=lambda: 1_700_000_003.5)
-    behind.lock_delays["another"] = clock.now + 15
+    behind.lock_timers.close("another", 15)
     behind.session_seen["nobody"] = 1.0
     store = behind.store
     barrier = behind.store.invalidated_since(behind.store.index)
     clock.now += 3
     install(ahead, behind)
     assert behind.session_seen == {"next": clock.now}
-    assert behind.lock_delays == {"lock": clock.now + 12}
+    assert behind.lock_timers.running() == {"lock": 12}
     assert behind.store is store
     assert store.hash() == ahead.store.hash()
     assert store.cluster_id == CLUSTER

@@ -73,12 +73,14 @@ class Model:
     seen: dict = field(default_factory=dict)
     nodes: dict = field(default_factory=dict)  # folded name -> {check id: status}
     freed: set = field(default_factory=set)  # keys whose holders ended during this command
+    closed: set = field(default_factory=set)  # keys whose holders have ever ended; no leader opens them here
 
     def end(self, gone, index):
         for name in [s for s in self.sessions if gone(s, *self.sessions[s])]:
             behavior = self.sessions.pop(name)[2]
             for key in [k for k, row in self.keys.items() if row[3] == name]:
                 self.freed.add(key)
+                self.closed.add(key)
                 if behavior == "delete":
                     del self.keys[key]
                 else:
@@ -122,7 +124,7 @@ class Model:
                 if acquire:
                     if acquire not in self.sessions or key in self.freed:
                         return "refused"
-                    if holder not in ("", acquire):
+                    if holder not in ("", acquire) or key in self.closed:
                         return False
                     lock = lock + (holder == "")
                     holder = acquire

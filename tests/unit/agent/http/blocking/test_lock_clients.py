@@ -1,33 +1,138 @@
-"""Requests that may monitor a lock fail while the agent has no leader."""
+"""Requests that may monitor a lock fail when their lease has expired."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from types import SimpleNamespace
+import random
+from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 
 from rostra.agent.api import kv
+from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.known_locks import KnownLocks
-from rostra.agent.cluster.contact import FIRST_CONTACT_S, LOCK_DEADLINE_S, LOCK_FREE_S, Contact
+from rostra.agent.cluster.contact import FIRST_CONTACT_S, Contact
+from rostra.agent.cluster.lease import KEPT_S
+from rostra.agent.http.blocking import lock_clients
 from rostra.agent.http.blocking.lock_clients import LockClients, may_monitor_lock
 from rostra.agent.http.routing import Request, Response
 from rostra.cli.jobs.mutex import SEMAPHORE_FLAGS
+from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.process import stored_sockets
+from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.engine.rows import KVRow
 from rostra.server.state.key_value.kv import GetKey, KeyNames, ListKeys, SetKey
+from rostra.server.state.key_value.session import CreateSession
+from rostra.wire.conventions.lock_timing import LEASE_S, WIND_DOWN_S
 from rostra.wire.errors import NoLeader
-from tests.support.waiting import eventually
+from tests.support.store_servers import StoreServers
+
+SESSION = "aaaaaaaa-0000-4000-8000-000000000001"
+PLAIN = KVRow("app/a", b"1")
+LOCKED = PLAIN._replace(session=SESSION)
+ACQUIRE = SetKey("app/a", b"", acquire=SESSION)
+STEP_S = 0.5
+#: More iterations of the event loop than a barrier, a read and a check take.
+ITERATIONS = 30
 
 
-def contact(without_leader_s: Callable[[], float], *, is_new: bool = False) -> Contact:
-    """Return a contact that last heard of a leader at time 0, or else started then."""
-    times = [0.0] if is_new else [0.0, 0.0]
-    found = Contact(lambda: times.pop() if times else without_leader_s())
-    if not is_new:
-        found.leader_reported()
-    return found
+class Site(StoreServers):
+    """Servers at which `app/a` is locked. Their watches can fall behind."""
+
+    has_stalled_watches = False
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.results = Results(self)
+        self.apply(Register("n1", "10.0.0.1"))
+        self.apply(CreateSession(SESSION, "n1", node_checks=()))
+        self.apply(ACQUIRE)
+        self.apply(SetKey("config", b"1"))
+
+    def _tell_watches(self, applied: Any) -> None:
+        if not self.has_stalled_watches:
+            super()._tell_watches(applied)
+
+    def hang(self) -> None:
+        self.barrier_gate = asyncio.Event()
+
+    def heal(self) -> None:
+        if self.barrier_gate is not None:
+            self.barrier_gate.set()
+        self.barrier_gate = None
+
+
+class Host:
+    """An agent whose clock the test advances. Its server answers every ping, and reports a leader."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.contact = Contact(lambda: self.now)
+        self.home = Site()
+        self.remote = Site()
+        self.locks = KnownLocks()
+        self.tasks = Tasks("test")
+        self.requests: list[asyncio.Future[Response]] = []
+        self.overdue_calls = 0
+        self.clients = LockClients(self.contact, self.tasks, self._results_of, self._overdue, self.locks)
+
+    def _results_of(self, datacenter: str) -> Results:
+        return (self.remote if datacenter else self.home).results
+
+    def _overdue(self) -> None:
+        self.overdue_calls += 1
+
+    def send(self, target: str, query: Any = None) -> asyncio.Future[Response]:
+        request = Request("GET", target, {})
+        request.last_query = query
+        self.requests.append(asyncio.ensure_future(self.clients.serve(request, asyncio.Future[Response]())))
+        return self.requests[-1]
+
+    async def block(self, query: Any, datacenter: str = "", ahead: int = 0) -> asyncio.Future[Response]:
+        """Start a blocking query that never returns by itself."""
+        watch = self._results_of(datacenter).live(query)
+        assert await watch.ready(30)
+        request = self.send(f"/v1/kv/a?index={watch.index + ahead}&dc={datacenter}", query)
+        await self.settle()
+        return request
+
+    async def settle(self) -> None:
+        for _ in range(ITERATIONS):
+            await asyncio.sleep(0)
+
+    async def wait(self, seconds: float, *, has_pings: bool = True) -> None:
+        for _ in range(round(seconds / STEP_S)):
+            self.now += STEP_S
+            if has_pings:
+                self.contact.leader_reported()
+                for callback in self.contact.on_ping:
+                    callback()
+            await self.settle()
+
+
+@pytest.fixture
+async def new_host(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
+    monkeypatch.setattr(lock_clients, "CHECK_EVERY_S", 0)
+    made = Host()
+    await made.settle()
+    yield made
+    for request in made.requests:
+        request.cancel()
+    await asyncio.gather(*made.requests, return_exceptions=True)
+    await made.tasks.stop()
+    await made.home.results.close()
+    await made.remote.results.close()
+
+
+@pytest.fixture
+async def host(new_host: Host) -> Host:
+    await new_host.wait(STEP_S)
+    return new_host
+
+
+def has_failed(request: asyncio.Future[Response]) -> bool:
+    return request.done() and isinstance(request.exception(), NoLeader)
 
 
 @pytest.mark.parametrize(
@@ -38,39 +143,158 @@ def test_consistent_and_blocking_reads_may_monitor_a_lock(query: str, expected: 
     assert may_monitor_lock(Request("GET", f"/v1/kv/a?{query}", {}), route) == expected
 
 
-async def test_request_outlasts_a_short_outage_and_fails_in_a_long_one() -> None:
-    outages_s = [LOCK_DEADLINE_S - 1, 0.0, LOCK_DEADLINE_S]
-    failed = asyncio.Event()
-    clients = LockClients(contact(lambda: outages_s.pop(0)), failed.set, KnownLocks())
-    with pytest.raises(NoLeader):
-        await clients.serve(Request("GET", "/v1/kv/a?index=5", {}), asyncio.Future[Response]())
-    assert outages_s == []
-    assert failed.is_set()
+@pytest.mark.parametrize("seed", range(10))
+async def test_holder_fails_when_its_last_answered_barrier_is_a_lease_old(host: Host, seed: int) -> None:
+    rng = random.Random(seed)
+    datacenter = rng.choice(("", "dc2"))
+    site = host.remote if datacenter else host.home
+    host.contact.session_timeout_s = rng.choice((0, 4, 14))
+    lease_s = LEASE_S if datacenter else host.contact.lease_s
+    request = await host.block(rng.choice((GetKey("app/a"), ListKeys("app/"))), datacenter)
+    for _ in range(3):
+        await host.wait(rng.randint(1, 6) * STEP_S)
+        site.hang()
+        await host.wait(rng.randint(1, 16) * STEP_S, has_pings=rng.random() < 0.5)
+        site.heal()
+    await host.wait(STEP_S)
+
+    site.hang()
+    await host.wait(lease_s - STEP_S)
+    assert not request.done()
+    await host.wait(STEP_S)
+    assert has_failed(request)
 
 
-@pytest.mark.parametrize(("left_s", "limit_s"), [(0, FIRST_CONTACT_S), (5, LOCK_DEADLINE_S)])
-async def test_new_agent_fails_requests_promptly_unless_its_start_is_expected(left_s, limit_s, monkeypatch) -> None:
+async def test_late_answer_counts_from_when_its_barrier_was_sent(host: Host) -> None:
+    request = await host.block(GetKey("app/a"))
+    host.home.hang()
+    await host.wait(7)
+    late = host.home.barrier_gate
+    host.home.hang()
+    late.set()
+    await host.wait(LEASE_S + STEP_S - 7)
+    assert has_failed(request)
+
+
+async def test_retries_fail_until_a_barrier_is_answered(host: Host) -> None:
+    await host.block(GetKey("app/a"))
+    host.home.hang()
+    await host.wait(LEASE_S + 1)
+    calls = host.overdue_calls
+    retry = host.send("/v1/kv/app/a?consistent", GetKey("app/a"))
+    await host.settle()
+    assert has_failed(retry)
+    assert host.overdue_calls > calls
+
+    host.home.heal()
+    await host.wait(STEP_S)
+    retry = host.send("/v1/kv/app/a?consistent", GetKey("app/a"))
+    await host.wait(2 * LEASE_S)
+    assert not retry.done()
+
+
+async def test_cut_link_fails_only_the_holders_of_that_datacenter(host: Host) -> None:
+    local = await host.block(GetKey("app/a"))
+    remote = await host.block(GetKey("app/a"), "dc2")
+    host.remote.hang()
+    await host.wait(LEASE_S)
+    assert has_failed(remote)
+    assert not local.done()
+
+
+@pytest.mark.parametrize("rows_max", [0, 1024], ids=["large", "small"])
+@pytest.mark.parametrize("query", [GetKey("app/a"), ListKeys("app/")])
+async def test_holder_fails_if_its_watch_does_not_catch_up(host: Host, query, rows_max, monkeypatch) -> None:
+    monkeypatch.setattr(lock_clients, "COMPARED_ROWS_MAX", rows_max)
+    host.locks.note(ACQUIRE)
+    host.home.apply(SetKey("other", b"", acquire=SESSION))
+    unchanged = await host.block(GetKey("other"))
+    request = await host.block(query)
+    await host.wait(1)
+    host.home.has_stalled_watches = True
+
+    host.home.apply(SetKey("app/a", b"", release=SESSION))
+
+    await host.wait(LEASE_S)
+    assert has_failed(request)
+    assert not unchanged.done()
+
+
+async def test_change_that_the_watch_has_seen_fails_no_holder(host: Host) -> None:
+    request = await host.block(ListKeys("app/"))
+    for number in range(round(2 * LEASE_S)):
+        host.home.apply(SetKey("app/b", b"%d" % number))
+        await host.wait(1)
+    assert not request.done()
+
+
+async def test_unchanged_lock_costs_one_barrier_per_ping_and_no_read(host: Host) -> None:
+    await host.block(GetKey("app/a"))
+    await host.wait(1)
+    barriers = host.home.barriers
+    misses = host.home.results.misses
+    await host.wait(10 * STEP_S)
+    assert host.home.barriers == barriers + 10
+    assert host.home.results.misses == misses
+
+
+async def test_barriers_end_after_the_last_holder_and_the_next_one_gets_a_whole_lease(host: Host) -> None:
+    (await host.block(GetKey("app/a"))).cancel()
+    await host.wait(KEPT_S + 1)
+    barriers = host.home.barriers
+    await host.wait(2 * LEASE_S)
+    assert host.home.barriers == barriers
+
+    host.home.hang()
+    request = await host.block(GetKey("app/a"))
+    await host.wait(LEASE_S - STEP_S)
+    assert not request.done()
+
+
+async def test_watch_of_configuration_needs_no_lease_until_it_concerns_a_lock(host: Host) -> None:
+    barriers = host.home.barriers
+    request = await host.block(GetKey("config"))
+    await host.wait(1)
+    assert host.home.barriers == barriers
+    host.home.hang()
+    await host.wait(2 * LEASE_S, has_pings=False)
+    assert not request.done()
+
+    host.locks.note(SetKey("config", b"", acquire=SESSION))
+
+    await host.wait(1, has_pings=False)
+    assert has_failed(request)
+
+
+async def test_read_fails_if_the_agent_lacks_its_result(host: Host) -> None:
+    ahead = await host.block(GetKey("config"), ahead=1)
+    unwatched = host.send("/v1/kv/new?index=5", GetKey("new"))
+    await host.settle()
+    host.home.hang()
+    await host.wait(LEASE_S)
+    assert has_failed(ahead)
+    assert has_failed(unwatched)
+
+
+@pytest.mark.parametrize(("left_s", "limit_s"), [(0, FIRST_CONTACT_S), (5, LEASE_S)])
+async def test_new_agent_fails_requests_promptly_unless_its_start_is_expected(
+    new_host: Host, left_s, limit_s, monkeypatch
+) -> None:
     monkeypatch.setattr(stored_sockets, "left_s", lambda: left_s)
-    outages_s = [limit_s - 0.1, limit_s]
-    clients = LockClients(contact(lambda: outages_s.pop(0), is_new=True), lambda: None, KnownLocks())
-    with pytest.raises(NoLeader):
-        await clients.serve(Request("GET", "/v1/kv/a?consistent", {}), asyncio.Future[Response]())
-    assert outages_s == []
+    new_host.home.hang()
+    request = new_host.send("/v1/kv/a?consistent")
+    await new_host.wait(limit_s - STEP_S)
+    assert not request.done()
+    await new_host.wait(STEP_S)
+    assert has_failed(request)
 
 
-@pytest.mark.parametrize(("outage_s", "expected"), [(LOCK_DEADLINE_S, True), (LOCK_FREE_S, False)])
-def test_client_that_acquired_a_lock_may_hold_it_until_it_is_free(outage_s: float, expected: bool) -> None:
-    locks = KnownLocks()
-    clients = LockClients(contact(lambda: outage_s), lambda: None, locks)
-    assert not clients.may_have_holders()
-    locks.note(ACQUIRE)
-    assert clients.may_have_holders() == expected
-
-
-SESSION = "aaaaaaaa-0000-4000-8000-000000000001"
-PLAIN = KVRow("app/a", b"1")
-LOCKED = PLAIN._replace(session=SESSION)
-ACQUIRE = SetKey("app/a", b"", acquire=SESSION)
+@pytest.mark.parametrize(("outage_s", "expected"), [(LEASE_S, True), (LEASE_S + WIND_DOWN_S, False)])
+async def test_client_that_acquired_a_lock_may_hold_it_until_it_is_free(host: Host, outage_s, expected) -> None:
+    await host.wait(outage_s, has_pings=False)
+    assert not host.clients.may_have_holders()
+    host.locks.note(ACQUIRE)
+    assert host.clients.may_have_holders() == expected
 
 
 class Watch:
@@ -78,11 +302,6 @@ class Watch:
 
     def __init__(self, *rows: KVRow) -> None:
         self.rows = {row.key: tuple(row) for row in rows}
-
-
-def read(watch: Watch | None, index: int = 5) -> Request:
-    results = SimpleNamespace(live_if_ready=lambda query, token: watch)
-    return Request("GET", f"/v1/kv/app/a?index={index}", {}, key_read=(results, GetKey("app/a")))
 
 
 @pytest.mark.parametrize(
@@ -112,22 +331,3 @@ def test_reads_that_can_concern_a_lock_are_recognized(query, watch, commands, ex
     for command in commands:
         locks.note(command)
     assert locks.may_concern(query, watch) == expected
-
-
-@pytest.mark.parametrize("unknown", [read(None), read(Watch(PLAIN), index=6)])
-async def test_read_fails_if_the_agent_lacks_its_result(unknown: Request) -> None:
-    clients = LockClients(contact(lambda: LOCK_DEADLINE_S), lambda: None, KnownLocks())
-    with pytest.raises(NoLeader):
-        await clients.serve(unknown, asyncio.Future[Response]())
-
-
-async def test_spared_reads_are_examined_again_in_the_next_outage() -> None:
-    outages_s = [LOCK_DEADLINE_S] * 4
-    locks = KnownLocks()
-    clients = LockClients(contact(lambda: outages_s.pop() if outages_s else LOCK_DEADLINE_S), lambda: None, locks)
-    tasks = [asyncio.ensure_future(clients.serve(read(Watch(PLAIN)), asyncio.Future[Response]())) for _ in range(40)]
-    await eventually(lambda: not outages_s)
-    assert not any(task.done() for task in tasks)
-    locks.note(ACQUIRE)
-    outages_s.append(0.0)
-    assert {*map(type, await asyncio.gather(*tasks, return_exceptions=True))} == {NoLeader}

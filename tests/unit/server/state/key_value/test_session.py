@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from rostra.server.state.discovery.catalog import Deregister
-from rostra.server.state.engine.effects import LockReleased, SessionCreated, SessionEnded, SessionRenewed
+from rostra.server.state.engine.effects import LockClosed, SessionCreated, SessionEnded, SessionRenewed
 from rostra.server.state.key_value.kv import GetKey, SetKey
 from rostra.server.state.key_value.session import (
     CreateSession,
@@ -127,7 +127,7 @@ def test_the_end_of_a_session_frees_its_locks(node, end, behavior):
         assert row.value == b"v"
         assert row.lock_index == 1
         assert row.modify_index == node.store.index
-    assert node.effects(LockReleased) == [LockReleased("a", 5000), LockReleased("b", 5000)]
+    assert node.effects(LockClosed) == [LockClosed("a", 5000), LockClosed("b", 5000)]
     assert node.effects(SessionEnded) == [SessionEnded("s")]
     assert {"kv:a", "kv:b", "kvdir:", "session:s", "table:sessions"} <= node.invalidated()
     assert node.index_of(SessionInfo("s")) == node.store.index
@@ -138,7 +138,7 @@ def test_a_lock_given_back_is_not_freed_again(node):
     node.do(SetKey("a", b"v", acquire="s"))
     node.do(SetKey("a", b"v", release="s"))
     node.do(DestroySession("s"))
-    assert node.effects(LockReleased) == []
+    assert node.effects(LockClosed) == []
 
 
 def test_a_warning_does_not_end_a_session(node):

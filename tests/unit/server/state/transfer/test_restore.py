@@ -97,7 +97,7 @@ def test_every_table_declares_whether_a_restore_keeps_it() -> None:
     of_the_cluster |= {"ended_links", "independence", "lineage", "migration", "attached-hosts"}
     of_the_cluster |= {"links", "link_ca", "link_origins", "link_tokens", "wan_addresses", "primary", "handover"}
     of_the_cluster |= {"imported", "import-status", "wanted-imports", "site-trusts", "site-reports", "node-site-roots"}
-    of_the_cluster |= {"absence-clock", "token-holders"}
+    of_the_cluster |= {"absence-clock", "token-holders", "closed-locks"}
     of_the_cluster |= {"replication", "replication-staged", "blocked-tokens", "local-denies", "peerings"}
     assert stay == of_the_cluster | {"counters", "staged", "replaced", "guard-trips", "recovery-key"}
 

@@ -1,0 +1,103 @@
+"""Closed locks and leases in a cluster: changes of the leader, recoveries and restarts of agents."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from rostra.runtime.storage.data_files import RECOVERED
+from rostra.server.leader import closed_locks, node_health
+from rostra.server.state.key_value.kv import SetKey
+from rostra.server.state.key_value.session import CreateSession, DestroySession
+from rostra.server.wiring.server import Server
+from rostra.wire.feature_level import LEVEL
+from tests.support.servers import Cluster
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+
+async def with_sessions(cluster: Cluster, *sessions: str) -> Server:
+    server = await cluster.leading()
+    await eventually(lambda: server.node.level.in_force == LEVEL and server.node.tables.nodes.get("s1"))
+    for session in sessions:
+        await server.node.own_write(CreateSession(session, "s1", node_checks=()))
+    return server
+
+
+@pytest.mark.smoke
+async def test_lock_stays_closed_under_the_next_leader_until_its_time_has_passed(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        first = await with_sessions(cluster, "holder", "next")
+        await first.node.own_write(SetKey("job", b"", acquire="holder"))
+        await first.node.own_write(DestroySession("holder"))
+
+        await cluster.stop(first.settings.node_name)
+
+        node = (await cluster.leading()).node
+        assert await node.own_write(SetKey("job", b"", acquire="next")) is False
+        node.lock_timers.open("job")
+        assert await node.own_write(SetKey("job", b"", acquire="next")) is True
+
+
+async def test_leader_removes_the_rows_of_open_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(closed_locks, "SWEEP_EVERY_S", 0.0)
+    async with Cluster(tmp_path, 1) as cluster:
+        node = (await with_sessions(cluster, "holder")).node
+        for key in ("open", "closed"):
+            await node.own_write(SetKey(key, b"", acquire="holder"))
+        await node.own_write(DestroySession("holder"))
+
+        node.lock_timers.open("open")
+
+        await eventually(lambda: set(node.store.tables.closed_locks.rows) == {"closed"})
+
+
+async def test_recovery_closes_free_locks_and_spares_holders(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        node = (await with_sessions(cluster, "holder")).node
+        await node.own_write(SetKey("held", b"", acquire="holder"))
+        await cluster.stop("s1")
+        marker = tmp_path / "s1" / RECOVERED
+        marker.touch()
+
+        await cluster.start("s1")
+
+        node = (await cluster.leading()).node
+        assert await node.own_write(SetKey("free", b"", acquire="holder")) is False
+        await eventually(lambda: not marker.exists())
+        await cluster.stop("s1")
+        await cluster.start("s1")
+        node = (await cluster.leading()).node
+        assert await node.own_write(SetKey("free", b"", acquire="holder")) is False
+        assert await node.own_write(SetKey("held", b"new", acquire="holder")) is True
+        node.lock_timers.open("")
+        assert await node.own_write(SetKey("free", b"", acquire="holder")) is True
+
+
+async def test_restart_prolongs_closed_locks_until_the_agent_is_heard(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_health, "PARTING_S", 1000.0)
+    async with Cluster(tmp_path, 1) as cluster:
+        server = await with_sessions(cluster, "holder")
+        node = server.node
+        await node.own_write(SetKey("job", b"", acquire="holder"))
+        await node.own_write(DestroySession("holder"))
+
+        server.parts.leader.health.expect_restart(node.tables.members.rows["s1"].key_hash)
+
+        assert node.closed_s("job") > 18
+        monkeypatch.setattr(node_health, "PARTING_S", 0.0)
+        await eventually(lambda: not node.lock_timers.restarts)
+        assert 0 < node.closed_s("job") <= 18
+
+
+async def test_lease_barrier_at_a_follower_reflects_every_acknowledged_write(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        link = cluster.session(next(server for server in cluster.servers.values() if server is not leader))
+        for number in range(5):
+            await leader.node.own_write(SetKey("job", b"%d" % number))
+            assert (await link.lease_barrier()).index >= leader.node.tables.kv.rows["job"].modify_index
