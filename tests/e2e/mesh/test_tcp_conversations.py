@@ -67,9 +67,9 @@ PERMITTED: dict[str, Callable[[Case], bool]] = {
     ),
     "Envoy takes a connection for refused if the server resets it before Envoy has seen it established": lambda case: (
         case.has_envoy
-        and not case.conversation.turns
-        and (case.conversation.last.sender, case.conversation.ending) == (SERVER, "reset")
-        and case.only_last_message_is_cut
+        and case.conversation.ending == "reset"
+        and all(turn.sender == SERVER for turn in (*case.conversation.turns, case.conversation.last))
+        and (case.side, case.proxied.data) == (CLIENT, b"")
     ),
     "a Unix socket has no reset to pass on": lambda case: "unix" in case.path and case.only_reset_became_eof,
 }

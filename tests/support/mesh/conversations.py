@@ -10,7 +10,7 @@ import termios
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from itertools import product
 from random import Random
@@ -99,6 +99,9 @@ def play(conversation: Conversation, listener: socket.socket, connect: Callable[
             time.sleep(0.2)  # the server is busy
             listener.accept()[0].close()
         server = _Side(SERVER, listener.accept()[0], conversation, has_ended).play()
+        while not wait([client], 0.05).done:
+            if select.select([listener], [], [], 0)[0]:  # a proxy has taken the connection for refused, and tries again
+                listener.accept()[0].close()
         return {CLIENT: client.result(), SERVER: server}
 
 
