@@ -57,6 +57,7 @@ _BRIEF_EJECTION = {
     "base_ejection_time": "2s",
     "max_ejection_time": "10s",
 }
+_EJECTION_WITHOUT_LISTS = _BRIEF_EJECTION | {"max_ejection_percent": 99}
 #: Makes Envoy use the next priority or target only when the current one has no healthy endpoint.
 _UNTIL_THE_LAST = {"overprovisioning_factor": 100_000}
 _HASHING = ("RING_HASH", "MAGLEV")
@@ -229,8 +230,10 @@ def add_cluster(
         settings = defaults.with_connecting_limit(settings, compiled.own.connections_max, listed)
         if not ejects:
             settings = {key: value for key, value in settings.items() if key != "outlier_detection"}
-            is_covered = has_only_addresses and sum(map(len, kept[:-1])) <= addresses
-            settings |= some(outlier_detection=not is_covered and _BRIEF_EJECTION)
+            if compiled.own.is_started_by_hand and not has_only_addresses:  # it gets no lists
+                settings["outlier_detection"] = _EJECTION_WITHOUT_LISTS
+            elif not has_only_addresses or sum(map(len, kept[:-1])) > addresses:
+                settings["outlier_detection"] = _BRIEF_EJECTION
     if has_only_addresses:
         compiled.add(ENDPOINTS, name, with_alternatives(endpoints, rule) if rule else endpoints)
         found: Json = {"type": "EDS", "eds_cluster_config": {"eds_config": BY_ADS}}

@@ -255,7 +255,9 @@ class TcpPaths(ExitStack):
 
 def _listens(host: str, port: int) -> bool:
     """Do not connect to find out, because the oldest Envoy would dial its application."""
-    return (socket.inet_aton(host), port) in {(address, number) for address, number, _ in tcp_listeners(stops_early=True)}
+    return (socket.inet_aton(host), port) in {
+        (address, number) for address, number, _ in tcp_listeners(stops_early=True)
+    }
 
 
 _REGISTER = "/v1/agent/service/register"
