@@ -57,6 +57,9 @@ _BRIEF_EJECTION = {
     "base_ejection_time": "2s",
     "max_ejection_time": "10s",
 }
+#: Without any outlier detection, a cluster would lack its metrics of ejections.
+_NO_EJECTION = {"enforcing_consecutive_5xx": 0, "enforcing_success_rate": 0}
+#: For an Envoy that gets no lists.
 _EJECTION_WITHOUT_LISTS = _BRIEF_EJECTION | {"max_ejection_percent": 99}
 #: Makes Envoy use the next priority or target only when the current one has no healthy endpoint.
 _UNTIL_THE_LAST = {"overprovisioning_factor": 100_000}
@@ -229,7 +232,7 @@ def add_cluster(
         listed = min(addresses, sum(map(len, kept))) if has_only_addresses and not are_gateways else addresses
         settings = defaults.with_connecting_limit(settings, compiled.own.connections_max, listed)
         if not ejects:
-            settings = {key: value for key, value in settings.items() if key != "outlier_detection"}
+            settings = settings | {"outlier_detection": _NO_EJECTION}
             if compiled.own.is_started_by_hand and not has_only_addresses:  # it gets no lists
                 settings["outlier_detection"] = _EJECTION_WITHOUT_LISTS
             elif not has_only_addresses or sum(map(len, kept[:-1])) > addresses:

@@ -138,8 +138,10 @@ def test_ejection_never_empties_a_local_failover_target(count):
     compiled = compile_upstream("local failover", instances([[1] * count]))
 
     for ejection in filter(None, (one.get("outlier_detection") for one in bodies(compiled, CLUSTERS))):
-        assert count > 4
-        assert ejection["max_ejection_percent"] < 100
+        if count > 4:
+            assert ejection["max_ejection_percent"] < 100
+        else:
+            assert ejection == {"enforcing_consecutive_5xx": 0, "enforcing_success_rate": 0}
         assert "always_eject_one_host" not in ejection
 
 
