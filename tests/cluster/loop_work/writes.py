@@ -125,9 +125,10 @@ def _tombstones(size):
     return (*_tree(size), kv.DeleteTree("doomed/"))
 
 
-def _session_with_locks(size):
+def _session_with_locks(size, prefix="held"):
+    """Each case needs a prefix of its own, because the locks of an earlier one stay closed."""
     yield session.CreateSession("holder", "edge", behavior="delete", node_checks=())
-    yield from (kv.SetKey(f"held/{n}", b"", acquire="holder") for n in range(size))
+    yield from (kv.SetKey(f"{prefix}/{n}", b"", acquire="holder") for n in range(size))
 
 
 def _busy_node(size):
@@ -143,7 +144,7 @@ def _failures(size):
 
 
 def _cutting_over(size):
-    yield from _session_with_locks(size)
+    yield from _session_with_locks(size, "migrated")
     yield session.DestroySession("holder")
     yield migration.BeginMigration((), "sealed")
     yield migration.SetPhase(0, "cutting-over")
@@ -200,7 +201,7 @@ EXAMPLES = [
         "session.expire",
         lambda site: session.ExpireSession("holder", site.node.store.session_seen("holder")),
         "kv",
-        _session_with_locks,
+        lambda size: _session_with_locks(size, "expired"),
     ),
     Write("acl.erase-token-secrets", acl.EraseTokenSecrets(), "token-secrets"),
     Restore(),
