@@ -47,8 +47,10 @@ _POOLED_AT_FIRST_S = 1
 #: The default choice count of least-request balancing. With Envoy's 2, one of three instances that hangs would still
 #: get every ninth request; with 10 it gets one in 59,000.
 CHOICES = 10
-#: For a TCP cluster with more endpoints than one attempt tries: the next attempt avoids the list that has failed. The
-#: last endpoint is never ejected, so this causes no failover.
+#: In a TCP cluster of at most this many endpoints, every list has them all.
+_SMALL_CLUSTER = 2
+#: For a larger one: the next attempt avoids the list that has failed. The last endpoint is never ejected, so this
+#: causes no failover.
 _BRIEF_EJECTION = {
     "consecutive_5xx": 1,
     "max_ejection_percent": 50,
@@ -229,13 +231,15 @@ def add_cluster(
         are_gateways = bool(via) and plan == attempts.TO_ONE_SITE
         addresses = ATTEMPTS_EACH_MAX if are_gateways else plan.addresses
         rule = Alternatives(addresses, seed, are_gateways, bool(kept[-1]) and any(kept[:-1]))
-        listed = min(addresses, sum(map(len, kept))) if has_only_addresses and not are_gateways else addresses
+        # A changed cluster has no endpoints until Envoy accepts an assignment, so only one threshold changes it.
+        is_small = has_only_addresses and sum(map(len, kept)) <= _SMALL_CLUSTER
+        listed = min(addresses, _SMALL_CLUSTER) if is_small else addresses
         settings = defaults.with_connecting_limit(settings, compiled.own.connections_max, listed)
         if not ejects:
             settings = settings | {"outlier_detection": _NO_EJECTION}
             if compiled.own.is_started_by_hand and not has_only_addresses:  # it gets no lists
                 settings["outlier_detection"] = _EJECTION_WITHOUT_LISTS
-            elif not has_only_addresses or sum(map(len, kept[:-1])) > addresses:
+            elif not is_small:
                 settings["outlier_detection"] = _BRIEF_EJECTION
     if has_only_addresses:
         compiled.add(ENDPOINTS, name, with_alternatives(endpoints, rule) if rule else endpoints)

@@ -123,6 +123,16 @@ def test_instances_and_gateways_do_not_change_the_listener(kind):
     assert bodies(few, LISTENERS) == bodies(many, LISTENERS)
 
 
+@pytest.mark.parametrize("kind", ["local", "local failover"])
+@pytest.mark.parametrize("counts", [(1, 2), (3, 4, 5, 9)])
+def test_another_instance_does_not_replace_the_cluster(kind, counts):
+    first, *others = (
+        bodies(compile_upstream(kind, instances([[1] * count]), connections_max=10_000), CLUSTERS) for count in counts
+    )
+
+    assert others == [first] * len(others)
+
+
 @pytest.mark.parametrize("kind", ["one site", "across sites"])
 def test_gateway_is_the_first_alternative_to_a_direct_connection(kind):
     gateways = (Endpoint("10.9.0.1", 1), Endpoint("10.9.0.2", 1))
@@ -138,7 +148,7 @@ def test_ejection_never_empties_a_local_failover_target(count):
     compiled = compile_upstream("local failover", instances([[1] * count]))
 
     for ejection in filter(None, (one.get("outlier_detection") for one in bodies(compiled, CLUSTERS))):
-        if count > 4:
+        if count > 2:
             assert ejection["max_ejection_percent"] < 100
         else:
             assert ejection == {"enforcing_consecutive_5xx": 0, "enforcing_success_rate": 0}
@@ -165,7 +175,7 @@ def test_attempts_at_other_instances_leave_descriptors_free(kind, count, files):
     for assignment in bodies(compiled, ENDPOINTS):
         further_sockets = max(map(len, lists_in(assignment).values())) - 1
         (limits,) = compiled.resources[CLUSTERS, assignment["cluster_name"]]["circuit_breakers"]["thresholds"]
-        if files == 524_288 or not further_sockets:
+        if files == 524_288:
             assert limits["max_pending_requests"] == defaults.UNLIMITED
             assert connections_max * (2 + further_sockets) < files
         else:
