@@ -113,7 +113,7 @@ class Origin(NamedTuple):
 
 
 class Alternatives(NamedTuple):
-    """Which further addresses the endpoints of a TCP cluster get. See `upstreams/alternatives.py`."""
+    """The rule that gives the endpoints of a TCP cluster further addresses. See `upstreams/alternatives.py`."""
 
     addresses: int
     seed: str = ""

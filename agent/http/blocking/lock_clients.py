@@ -50,7 +50,7 @@ def may_monitor_lock(request: Request, route: Route) -> bool:
 
 
 class _Subject(NamedTuple):
-    """What a request waits for. `query` is None for a renewal, and `min_index` is 0 unless the request blocks."""
+    """The subject of a request. `query` is None for a renewal, and `min_index` is 0 unless the request blocks."""
 
     lease: Lease
     query: Query[object] | None

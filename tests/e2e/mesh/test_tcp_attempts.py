@@ -256,7 +256,7 @@ def test_busy_application_on_a_unix_socket_serves_every_client(paths, engine):
         with suppress(OSError):
             while True:
                 with listener.accept()[0] as connection, suppress(ConnectionError):
-                    time.sleep(0.02)
+                    time.sleep(0.02)  # the application's work, which fills its accept queue
                     connection.sendall(b"served")
 
     threading.Thread(target=serve_slowly, daemon=True).start()
@@ -277,7 +277,7 @@ def test_busy_http_application_on_a_unix_socket_serves_every_request(paths):
             while True:
                 with listener.accept()[0] as connection, suppress(ConnectionError):
                     connection.recv(4096)
-                    time.sleep(0.02)
+                    time.sleep(0.02)  # the application's work, which fills its accept queue
                     connection.sendall(b"HTTP/1.1 200 OK\r\nx-app: app\r\nConnection: close\r\n\r\n")
 
     threading.Thread(target=serve_slowly, daemon=True).start()

@@ -31,7 +31,7 @@ MORE_PATHS = [
 
 
 class Case(NamedTuple):
-    """What one side of a conversation has heard directly, and through the mesh."""
+    """The results of one side of a conversation, directly and through the mesh."""
 
     path: str
     conversation: Conversation

@@ -55,7 +55,7 @@ class Conversation(NamedTuple):
 
 
 class Heard(NamedTuple):
-    """What one side has received. `end` is "eof" or "reset", or "" if it has not read that far."""
+    """The data that one side has received. `end` is "eof" or "reset", or "" if it has not read that far."""
 
     data: bytes
     end: str = ""

@@ -1,4 +1,4 @@
-"""Which stored statuses apply after a restart or a reboot, and that a check without a result deregisters nothing."""
+"""Stored statuses after a restart or a reboot. A check without a result deregisters nothing."""
 
 from __future__ import annotations
 
