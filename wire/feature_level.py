@@ -72,7 +72,7 @@ from typing import Any, NamedTuple
 #: 10:
 #:    The commands `failure.*`, and a member's `session_failure_timeout_ms`.
 #: 11:
-#:    The table of closed locks, the commands `lock.*`, and `silence_ms` of `session.expire`.
+#:    The table of closed locks, and the commands `lock.*`.
 #:    A restore closes the locks that change their holder, and keeps the sessions of failed nodes.
 #:    The removal of a member with a raised `session_failure_timeout` ends its sessions first.
 #:    The barrier mode "lease".

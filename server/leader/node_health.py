@@ -209,6 +209,16 @@ class NodeHealth:
             if is_back or now > announced + RESTART_LEASE_S + WIND_DOWN_S:
                 del restarts[name]
 
+    def _deduct_silences(self) -> None:
+        """Shorten the closed time of the locks that silent nodes have lost. A new leader counts from its election."""
+        node = self._node
+        for name in node.lock_timers.silent_nodes()[:SLICE]:
+            member = node.store.try_read(partial(member_of, node=name))
+            heard_at = now = node.clock()
+            if member is not None and member.status != "left":  # else the failure detector has forgotten it
+                heard_at = max(self._liveness.since, now - self._liveness.silence_s(member, now))
+            node.lock_timers.deduct_silence(name, heard_at)
+
     async def _take_out(self, member: MemberRow, *, prune: bool) -> None:
         """Remove a member from the Raft configuration, the failure detector and the catalog."""
         if member.voter:
@@ -265,6 +275,7 @@ class NodeHealth:
         self._hear_servers()
         if node.lock_timers.restarts:
             self._forget_restarts(now)
+        self._deduct_silences()
         members = list(node.store.tables.members.rows.values())
         changes: list[_Change] = []
         unused: list[MemberRow] = []

@@ -10,8 +10,8 @@ from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
 from rostra.runtime.observability.log import get
 from rostra.server.leader.session_timeouts import least_lifetime_s
 from rostra.server.node.server_node import ServerNode
-from rostra.server.state.engine.rows import MemberRow, SessionRow
-from rostra.server.state.key_value.lock import CLOSED_LOCKS_LEVEL, about_lock, member_of
+from rostra.server.state.engine.rows import SessionRow
+from rostra.server.state.key_value.lock import about_lock
 from rostra.server.state.key_value.session import ExpireSession, RenewSessions
 from rostra.server.state.tables import Tables
 from rostra.server.state.transfer.migration import phase_of
@@ -34,14 +34,10 @@ def plan_expired(sessions: Iterable[SessionRow], seen: Mapping[str, float], now:
 
 
 class SessionExpiry:
-    """The leader's session TTL timers. `wake` makes the leader's task loop run again early.
+    """The leader's session TTL timers. `wake` makes the leader's task loop run again early."""
 
-    `silence_s(member)` is for how long this server has not heard from a node.
-    """
-
-    def __init__(self, node: ServerNode, wake: Callable[[], None], silence_s: Callable[[MemberRow], float]) -> None:
+    def __init__(self, node: ServerNode, wake: Callable[[], None]) -> None:
         self._node = node
-        self._silence_s = silence_s
         self._wake = wake
         self._renewed: dict[str, None] = {}
 
@@ -107,17 +103,8 @@ class SessionExpiry:
             log.info("session expired", session=row.id, node=row.node)
             index = self._node.store.session_seen(row.id)
             if index is not None:
-                await self._node.own_write(ExpireSession(row.id, index, self._silence_ms(row)), hold_s=2)
+                await self._node.own_write(ExpireSession(row.id, index), hold_s=2)
         return bool(sessions)
-
-    def _silence_ms(self, session: SessionRow) -> int:
-        """Return for how long this leader has heard neither from the session's node nor from its client."""
-        node = self._node
-        member = node.store.try_read(partial(member_of, node=session.node))
-        if member is None or node.level.in_force < CLOSED_LOCKS_LEVEL:
-            return 0
-        now = node.clock()
-        return int(max(0.0, min(now - node.session_seen.get(session.id, now), self._silence_s(member))) * 1000)
 
     def _past_failure_timeout(self, sessions: list[SessionRow], now: float, tables: Tables) -> list[SessionRow]:
         seen = self._node.session_seen

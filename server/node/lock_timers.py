@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from rostra.server.state.tables import Tables
 from rostra.wire.conventions.lock_timing import RESTART_LEASE_S, WIND_DOWN_S
 
 #: Expired timers are purged only once there are this many.
 PURGE_MIN = 1024
+#: By this time after a loss, the followers have told the leader whether they heard from the holder's node before it.
+REPORTED_S = 2.0
+
+
+@dataclass(eq=False)
+class _Silence:
+    """The silence of a node that has lost locks, the last of them at `lost_at`. It counts once `since` is set."""
+
+    lost_at: float
+    since: float = math.inf
 
 
 class _Timer(NamedTuple):
     until: float
-    node: str  # the node whose restart prolongs it, in lower case, or ""
+    node: str = ""  # the node whose restart prolongs it, in lower case
+    silence: _Silence | None = None  # it may shorten the timer to `earliest`
+    earliest: float = 0.0
+    for_s: float = 0.0
 
 
 class LockTimers:
@@ -24,18 +40,37 @@ class LockTimers:
         self._clock = clock
         self._timers: dict[str, _Timer] = {}
         self._room = PURGE_MIN
+        self._unmeasured: WeakValueDictionary[str, _Silence] = WeakValueDictionary()  # by node
         #: When each node announced a restart, until its new agent is heard. Names are in lower case.
         self.restarts: dict[str, float] = {}
 
     def __len__(self) -> int:
         return len(self._timers)
 
-    def close(self, key: str, for_s: float, node: str = "") -> None:
-        """Keep `key` closed for at least `for_s` from now."""
+    def close(self, key: str, for_s: float, node: str = "", deductible_s: float = 0.0) -> None:
+        """Keep `key` closed for at least `for_s` from now, less up to `deductible_s` of the silence of `node`."""
         if len(self._timers) >= self._room:
             self._timers = {one: timer for one, timer in self._timers.items() if self.left_s(one)}
             self._room = 2 * len(self._timers) + PURGE_MIN
-        self._timers[key] = _Timer(self._clock() + max(for_s, self.left_s(key)), node.lower())
+        now = self._clock()
+        left_s = self.left_s(key)
+        node = node.lower()
+        silence = None
+        if deductible_s:
+            silence = self._unmeasured.setdefault(node, _Silence(now))
+            silence.lost_at = now
+        earliest = now + max(for_s - deductible_s, left_s)
+        self._timers[key] = _Timer(now + max(for_s, left_s), node, silence, earliest, for_s)
+
+    def silent_nodes(self) -> list[str]:
+        """Return the nodes for which the leader must call `deduct_silence` now."""
+        reported_until = self._clock() - REPORTED_S
+        return [node for node, silence in self._unmeasured.items() if silence.lost_at <= reported_until]
+
+    def deduct_silence(self, node: str, heard_at: float) -> None:
+        """Count the closed time of a node's lost locks from `heard_at`, after which it cannot have renewed a lease."""
+        if (silence := self._unmeasured.pop(node, None)) is not None:
+            silence.since = heard_at
 
     def open(self, key: str) -> None:
         self._timers.pop(key, None)
@@ -46,6 +81,8 @@ class LockTimers:
         if timer is None:
             return 0.0
         until = timer.until
+        if timer.silence is not None:
+            until = max(timer.earliest, min(until, timer.silence.since + timer.for_s))
         announced = self.restarts.get(timer.node)
         if announced is not None and announced < until:
             until = max(until, announced + RESTART_LEASE_S + WIND_DOWN_S)
@@ -64,4 +101,4 @@ class LockTimers:
     def replace(self, left_s: Mapping[str, float]) -> None:
         """Drop all timers, and close these keys for the given seconds."""
         now = self._clock()
-        self._timers = {key: _Timer(now + seconds, "") for key, seconds in left_s.items()}
+        self._timers = {key: _Timer(now + seconds) for key, seconds in left_s.items()}

@@ -164,43 +164,17 @@ class ServerNode:
         self.store: StoreLookups = self._store
         #: The cluster id for new entries. It comes from the bootstrap file, before the state knows it.
         self.cluster_id = ""
-        self.watches = Watches(self._store, spawn, self.check_query)
-        #: The access to indexes and to the iteration over large tables, which `tables` lacks.
-        self.read = self.watches.reader.read
-        self.read_in_slices = self.watches.reader.read_in_slices
-        if tokens is not None:
-            self.watches.changed_tokens = tokens.cache.dropped_since
-            self.watches.permissions_index = tokens.permissions_index
         self.raft: RaftLog | None = None
         #: Set once the Raft log has been replayed and `raft` is available.
         self.replayed = asyncio.Event()
         #: Returns the client to the server with an id, or None while that server is down.
         self.peer: Callable[[str], RpcClient | None] = lambda server_id: None
-        #: Set while this site is in a federation. A secondary sends some writes to its primary instead of the Raft log.
-        self.divert_write: DivertWrite | None = None
-        self._term_marker = TermMarker(self._append_own)
-        #: True while this server, as the first leader, writes the initial state. Writes of clients wait for that.
-        self.is_initializing = False
-        #: The token with which this leader copies from Consul during a live migration.
-        self.copier_secret: str | None = None
         self.observers = Observers(spawn)
         #: Must end the process. Called, after logging why, if this version cannot apply an entry of the Raft log.
         self.on_outdated = on_outdated
-        self.forwarder = Forwarder(self, spawn)
-        self.early_barriers = EarlyBarriers(self, self._store, node_id, spawn)
         self.heavy_clients = HeavyClients()
         self.spans = Spans()
         self.level = ClusterLevel(self, hold)
-        self._client_id = client_id or str(uuid.uuid4())
-        self._sequence = 0
-        self._outstanding: dict[int, None] = {}
-        #: The futures that wait for an index, and the lowest of those indexes.
-        self._ahead: dict[asyncio.Future[None], int] = {}
-        self._ahead_first: float = math.inf
-        self._default_round: SingleFlight[None] = SingleFlight(lambda _: self._round("default"), spawn)
-        self._consistent_round: SingleFlight[None] = SingleFlight(lambda _: self._round("consistent"), spawn)
-        self._lease_round: SingleFlight[None] = SingleFlight(lambda _: self._paced_round(), spawn)
-        self._lease_round_at = -math.inf
         self.lock_timers = LockTimers(clock)
         #: When this process started after a recovery, until the Raft log has closed all locks for that.
         self.recovered_at: float | None = None
@@ -208,6 +182,38 @@ class ServerNode:
         self.session_seen: dict[str, float] = {}
         self.timers = timers()
         self.counts = dict.fromkeys(COUNTERS, 0)
+        self._prepare_reads(spawn, tokens)
+        self._prepare_writes(spawn, client_id)
+
+    def _prepare_reads(self, spawn: Spawn, tokens: TokenAuthorizers | None) -> None:
+        self.watches = Watches(self._store, spawn, self.check_query)
+        #: The access to indexes and to the iteration over large tables, which `tables` lacks.
+        self.read = self.watches.reader.read
+        self.read_in_slices = self.watches.reader.read_in_slices
+        if tokens is not None:
+            self.watches.changed_tokens = tokens.cache.dropped_since
+            self.watches.permissions_index = tokens.permissions_index
+        self.early_barriers = EarlyBarriers(self, self._store, self.node_id, spawn)
+        #: The futures that wait for an index, and the lowest of those indexes.
+        self._ahead: dict[asyncio.Future[None], int] = {}
+        self._ahead_first: float = math.inf
+        self._default_round: SingleFlight[None] = SingleFlight(lambda _: self._round("default"), spawn)
+        self._consistent_round: SingleFlight[None] = SingleFlight(lambda _: self._round("consistent"), spawn)
+        self._lease_round: SingleFlight[None] = SingleFlight(lambda _: self._paced_round(), spawn)
+        self._lease_round_at = -math.inf
+
+    def _prepare_writes(self, spawn: Spawn, client_id: str) -> None:
+        #: Set while this site is in a federation. A secondary sends some writes to its primary instead of the Raft log.
+        self.divert_write: DivertWrite | None = None
+        self._term_marker = TermMarker(self._append_own)
+        #: True while this server, as the first leader, writes the initial state. Writes of clients wait for that.
+        self.is_initializing = False
+        #: The token with which this leader copies from Consul during a live migration.
+        self.copier_secret: str | None = None
+        self.forwarder = Forwarder(self, spawn)
+        self._client_id = client_id or str(uuid.uuid4())
+        self._sequence = 0
+        self._outstanding: dict[int, None] = {}
 
     # -- parts that need this node, and so are built after it -------------------------------------------------
 
@@ -311,7 +317,7 @@ class ServerNode:
             elif isinstance(effect, SessionEnded):
                 self.session_seen.pop(effect.session_id, None)
             elif isinstance(effect, LockClosed):
-                self.lock_timers.close(effect.key, effect.closed_ms / 1000, effect.node)
+                self.lock_timers.close(effect.key, effect.closed_ms / 1000, effect.node, effect.deductible_ms / 1000)
             elif isinstance(effect, LockOpened):
                 self.lock_timers.open(effect.key)
             elif isinstance(effect, StateReplaced) and effect.previous is self._store.tables:  # the rows are the same

@@ -184,7 +184,7 @@ class Parts:
         return LeaderDuties(
             node,
             health,
-            SessionExpiry(node, self._wake_duties, health.silence_s),
+            SessionExpiry(node, self._wake_duties),
             initialize=lambda: found(node, self.roster, self.servers.members, self.mesh_ca, entries, s.first_autopilot),
             initial_duties={
                 "feature level": node.level.raise_it,

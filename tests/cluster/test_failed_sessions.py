@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import uuid
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from rostra.server.leader import duties, failure_detector, session_timeouts
+from rostra.server.leader import duties, failed_sessions, failure_detector, node_health, session_timeouts
 from rostra.server.state.key_value.kv import SetKey
 from rostra.server.state.key_value.session import CreateSession
 from rostra.server.state.membership.cluster import BindNode
@@ -79,21 +80,33 @@ async def test_session_outlasts_the_failure_until_its_nodes_timeout(
         assert "has sessions" in await server.parts.enrolment.sign_of_life(member)
 
 
-async def test_expiry_closes_a_lock_for_less_if_its_node_has_been_silent(tmp_path: Path) -> None:
+async def test_only_silence_that_lasts_until_the_loss_shortens_the_closed_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_health, "BACK_S", 0.0)  # a node stays failed although it is heard
     async with Cluster(tmp_path, 1) as cluster:
         server = await cluster.leading()
         node = server.node
-        await enrol(server, "silent")
-        for name in ("silent", "s1"):
-            await eventually(lambda name=name: check_of(server, name))
-            await node.own_write(CreateSession(f"of {name}", name, ttl_ms=100_000, node_checks=()))
-            await node.own_write(SetKey(name, b"", acquire=f"of {name}"))
-            node.session_seen[f"of {name}"] -= 1000
+        health = server.parts.leader.health
+        for name in ("returning", "silent", "expiring"):
+            await enrol(server, name, LONG_MS)
+        await node.own_write(CreateSession("unrenewed", "expiring", ttl_ms=100_000, node_checks=()))
+        for session in ("returning", "silent", "unrenewed"):
+            await node.own_write(SetKey(session, b"", acquire=session))
+        monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
+        await eventually(lambda: check_of(server, "returning").status == check_of(server, "silent").status != "passing")
+        monkeypatch.setattr(failed_sessions, "failure_timeout_s", lambda member: math.inf)
+        health._liveness.since -= 1000
+        health._liveness.heard_at.clear()
 
-        closed = node.store.tables.closed_locks.rows
-        await eventually(lambda: len(closed) == 2)
-        assert closed["silent"].closed_ms == 15_000
-        assert closed["s1"].closed_ms > 15_000
+        health.heard([("returning", "")])  # just after the leader has decided
+        for name in ("returning", "silent"):
+            assert await node.own_write(EndFailedSessions(name, check_of(server, name).modify_index, (name,)))
+        node.session_seen["unrenewed"] -= 1000
+
+        await eventually(lambda: 0 < node.closed_s("silent") <= 15)
+        await eventually(lambda: 0 < node.closed_s("unrenewed") <= 15)
+        assert node.closed_s("returning") > 200
 
 
 async def test_late_end_of_sessions_spares_a_node_that_has_returned(

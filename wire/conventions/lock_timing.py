@@ -6,7 +6,8 @@ The servers keep a lost lock *closed* until then, and until the holder has stopp
     silence + closed time  >=  lease + RETRIES_S + STOP_S + MARGIN_S
 
 The *silence* is for how long the leader had not heard from the session's node at the loss. A lease is at least that
-old. A `LockDelay` below the default is the client's own choice, and is exempt.
+old. The silence is known only after the loss, so the state has the time for no silence, and the leader shortens its
+own timer (`server/node/lock_timers.py`). A `LockDelay` below the default is the client's own choice, and is exempt.
 
 The closed time is part of the replicated state, so a change of these values needs a new feature level.
 """
@@ -40,9 +41,9 @@ def lease_s(failure_timeout_s: float) -> float:
     return LEASE_S + max(0.0, failure_timeout_s - SESSION_FAILURE_DEFAULT_S)
 
 
-def closed_ms(lock_delay_ms: int, failure_timeout_ms: int, silence_ms: int = 0) -> int:
+def closed_ms(lock_delay_ms: int, failure_timeout_ms: int) -> int:
     """Return for how long a lost lock stays closed. A longer `LockDelay` gives its holder as much more time to stop."""
     if lock_delay_ms < LOCK_DELAY_DEFAULT_MS:
         return lock_delay_ms
     stopped_ms = round((lease_s(failure_timeout_ms / 1000) + WIND_DOWN_S) * 1000)
-    return lock_delay_ms + max(0, stopped_ms - silence_ms - LOCK_DELAY_DEFAULT_MS)
+    return lock_delay_ms + stopped_ms - LOCK_DELAY_DEFAULT_MS

@@ -37,11 +37,15 @@ class SessionEnded(Struct):
 
 
 class LockClosed(Struct):
-    """Nobody may acquire `key` for `closed_ms`. A restart of the agent on `node` prolongs that."""
+    """Nobody may acquire `key` for `closed_ms`. A restart of the agent on `node` prolongs that.
+
+    The silence of that node shortens it by up to `deductible_ms`.
+    """
 
     key: str
     closed_ms: int
     node: str = ""
+    deductible_ms: int = 0
 
 
 class LockOpened(Struct):

@@ -59,14 +59,14 @@ class Ending(NamedTuple):
     - "node-gone": the session's node was removed.
     - "restored": a snapshot restore has replaced the key.
 
-    `lock_delay_ms` is the lock delay in the history. `silence_ms` is for how long, at least, the leader had not heard
-    from the session's node.
+    `lock_delay_ms` is the lock delay in the history. `may_be_silent` is true if the node's silence may have caused
+    the loss. The leader then subtracts that silence from the closed time.
     """
 
     why: str
     about: str = ""
     lock_delay_ms: int = 0
-    silence_ms: int = 0
+    may_be_silent: bool = False
 
 
 RELEASED = Ending("released")
@@ -153,10 +153,10 @@ def lose_lock(tx: Tx, key: str, holder: SessionRow, ending: Ending) -> None:
     if tx.tables.level >= SINCE_LEVEL:
         _end_hold(tx, key, holder, ending)
     if ending.why not in _VOLUNTARY:
-        close_lock(tx, key, holder, ending.silence_ms)
+        close_lock(tx, key, holder, may_be_silent=ending.may_be_silent)
 
 
-def close_lock(tx: Tx, key: str, holder: SessionRow, silence_ms: int = 0) -> None:
+def close_lock(tx: Tx, key: str, holder: SessionRow, *, may_be_silent: bool = False) -> None:
     """Keep a lock closed until `holder` must have stopped."""
     tables = tx.tables
     if holder.lock_delay_ms < LOCK_DELAY_DEFAULT_MS:
@@ -164,8 +164,8 @@ def close_lock(tx: Tx, key: str, holder: SessionRow, silence_ms: int = 0) -> Non
             tx.effect(LockClosed(key, holder.lock_delay_ms))
         return
     member = member_of(tables, holder.node)
-    for_ms = closed_ms(holder.lock_delay_ms, member.session_failure_timeout_ms if member else 0, silence_ms)
-    tx.effect(LockClosed(key, for_ms, holder.node))
+    for_ms = closed_ms(holder.lock_delay_ms, member.session_failure_timeout_ms if member else 0)
+    tx.effect(LockClosed(key, for_ms, holder.node, for_ms - holder.lock_delay_ms if may_be_silent else 0))
     if tables.level >= CLOSED_LOCKS_LEVEL:
         earlier = tables.closed_locks.get(key)
         longest_ms = max(for_ms, earlier.closed_ms if earlier else 0)

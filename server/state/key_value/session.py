@@ -14,7 +14,7 @@ when such a session is created, and becomes critical when such a session ends.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
 from msgspec import Struct
 
@@ -28,7 +28,6 @@ from rostra.server.state.engine.transaction import PublicQuery, ServerCommand, T
 from rostra.server.state.key_value import kv
 from rostra.server.state.key_value.lock import Ending, lose_lock
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.feature_level import Since
 
 LOCK_DELAY_MS_MAX = 60_000
 SESSION_CHECKS_SINCE = 4
@@ -119,19 +118,18 @@ class ExpireSession(Struct, ServerCommand, frozen=True):
     """End a session whose TTL has expired.
 
     `seen_index` is the index of the last renewal that the leader saw. If the session was renewed after that, nothing
-    happens and the result is False. `silence_ms` is for how long the leader has not heard from the session's node.
+    happens and the result is False.
     """
 
     kind: ClassVar[str] = "session.expire"
     id: str
     seen_index: int
-    silence_ms: Annotated[int, Since(11)] = 0
 
     def apply(self, tx: Tx) -> bool:
         seen = seen_index(tx.tables, self.id)
         if seen is None or seen > self.seen_index:
             return False
-        end_session(tx, self.id, Ending("expired", silence_ms=self.silence_ms))
+        end_session(tx, self.id, Ending("expired", may_be_silent=True))
         return True
 
 

@@ -13,9 +13,8 @@ from rostra.server.state.discovery.catalog import SERF_HEALTH, put_check
 from rostra.server.state.engine.normalize import check_fields
 from rostra.server.state.engine.resource import Resource
 from rostra.server.state.engine.transaction import ServerCommand, Tx
-from rostra.server.state.key_value.lock import Ending, member_of
+from rostra.server.state.key_value.lock import Ending
 from rostra.server.state.key_value.session import end_session
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
 
 
 def serf_health(alive: bool) -> dict[str, str]:
@@ -54,10 +53,8 @@ class EndFailedSessions(Struct, ServerCommand, frozen=True):
         check = tx.tables.checks.get((self.node, SERF_HEALTH))
         if check is None or check.modify_index != self.cas:
             return False
-        member = member_of(tx.tables, self.node)
-        timeout_ms = (member.session_failure_timeout_ms if member else 0) or round(SESSION_FAILURE_DEFAULT_S * 1000)
         for session_id in self.ids:
-            end_session(tx, session_id, Ending("check-critical", SERF_HEALTH, silence_ms=timeout_ms))
+            end_session(tx, session_id, Ending("check-critical", SERF_HEALTH, may_be_silent=True))
         return True
 
 

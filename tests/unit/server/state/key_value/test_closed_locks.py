@@ -116,8 +116,7 @@ def test_every_loss_closes_the_lock_until_its_holder_has_stopped(log: Log, seed:
             else:
                 losses += 1
                 timeout_s = TIMEOUTS_MS[holder.node] / 1000
-                silence_s = (timeout_s or 10) if isinstance(command, EndFailedSessions) else 0
-                assert silence_s + timers[key] / 1000 >= lease_s(timeout_s) + WIND_DOWN_S, command
+                assert timers[key] / 1000 >= lease_s(timeout_s) + WIND_DOWN_S, command
                 assert closed[key].closed_ms >= timers[key]
                 assert key not in after
         if rng.random() < 0.7:
