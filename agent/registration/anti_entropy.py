@@ -875,6 +875,9 @@ class AntiEntropy:
                 continue
             with own_node.unless_refused():
                 if await own_node.fail_check(self.servers, row):
+                    log.warn(
+                        "reported a failed check without a token; it needs a working token to recover", check=row.id
+                    )
                     self._full_due = True  # the watches may not show the new row
                     self._wake.set()
                 continue

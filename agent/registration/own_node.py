@@ -1,4 +1,4 @@
-"""The requests that anti-entropy makes with the node's key when the servers refuse an ACL token.
+"""The requests that anti-entropy makes with the node's key when the servers refuse an ACL token, or it is paused.
 
 They read this node's catalog rows, and take its instances out of service: see `server/methods/own_node.py`.
 """
@@ -60,10 +60,7 @@ async def fail_check(servers: Servers, row: CheckRow) -> bool:
         notes=row.notes[:end],
         output=row.output[:end],
     )
-    has_changed = await servers.call(OWN_FAIL_CHECK, check)
-    if has_changed:
-        log.warn("reported a failed check without a token; it needs a working token to recover", check=row.id)
-    return has_changed
+    return await servers.call(OWN_FAIL_CHECK, check)
 
 
 async def deregister(servers: Servers, service_id: str) -> bool:

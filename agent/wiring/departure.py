@@ -8,11 +8,15 @@ import signal
 from collections.abc import Callable
 
 from rostra.agent import restarts
+from rostra.agent.checks.check import PASSING
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.offline.state import OfflineState
 from rostra.agent.registration.anti_entropy import AntiEntropy
+from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.own_node import fail_check
 from rostra.agent.wiring.lifetime import Lifetime
 from rostra.agent.wiring.own_node import OwnNode
+from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import log as logging
 from rostra.runtime.process import stored_sockets
 from rostra.wire.errors import RostraError
@@ -25,6 +29,8 @@ log = logging.get("agent")
 LEAVE_S = 20.0
 #: Timeout for announcing a restart to the leader.
 ANNOUNCE_S = 2.0
+#: How often failed checks are reported during a slow leave.
+REPORT_EVERY_S = 1.0
 
 
 class Departure:
@@ -43,7 +49,9 @@ class Departure:
         """Leave the cluster and stop the agent. If the servers refuse, raise their error and keep running."""
         await sync.writing.acquire()  # or anti-entropy would register the node again
         try:
-            await self.link.call(MEMBER_LEAVE, {}, timeout_s=LEAVE_S)
+            async with Tasks("agent") as tasks:
+                tasks.start("report failures", self._keep_reporting_failures(sync.local))
+                await self.link.call(MEMBER_LEAVE, {}, timeout_s=LEAVE_S)
         except BaseException:
             sync.writing.release()
             raise
@@ -54,6 +62,18 @@ class Departure:
             self.offline.discard()
         log.info("left the cluster; exiting")
         self._lifetime.request_stop()
+
+    async def _keep_reporting_failures(self, local: LocalAgent) -> None:
+        """Report failed checks while anti-entropy is paused, by requests that cannot register the node again."""
+        reported: set[tuple[str, str]] = set()
+        while True:
+            await asyncio.sleep(REPORT_EVERY_S)
+            for check in list(local.checks.values()):
+                failure = check.row.id, check.row.status
+                if check.row.status != PASSING and failure not in reported and not local.recovery.is_in_doubt(check):
+                    with contextlib.suppress(RostraError):
+                        await fail_check(self.link, check.row)
+                        reported.add(failure)
 
     def leaves_at(self, signals: set[int]) -> bool:
         """Return whether the node leaves the cluster when these signals stop it."""
