@@ -414,7 +414,9 @@ class Lost(NoLeader):
     """
 
     def __init__(self, reason: str = "connection lost", *, was_sent: bool = True) -> None:
-        super().__init__(f"No cluster leader: the connection to the server was lost ({reason})")
+        #: The message without the prefix by which Consul's clients know that they may retry.
+        self.description = f"the connection to the server was lost ({reason})"
+        super().__init__(f"No cluster leader: {self.description}")
         self.was_sent = was_sent
 
 

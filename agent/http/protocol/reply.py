@@ -16,6 +16,7 @@ from rostra.agent.http.protocol.parser import RequestHead
 from rostra.agent.http.routing import Response
 from rostra.runtime.observability.log import get
 from rostra.wire.errors import RostraError
+from rostra.wire.rpc import Lost
 
 log = get("http")
 
@@ -157,8 +158,9 @@ async def _write_pieces(
         except StopAsyncIteration:
             _write(output, b"0\r\n\r\n" if is_chunked else b"")
         except RostraError as e:  # the client sees that the end is missing
-            log.warn("a response was cut off", path=request.target.partition("?")[0], reason=e.message)
-            raise ConnectionResetError(e.message) from None
+            reason = e.description if isinstance(e, Lost) else e.message
+            log.warn("a response was cut off", path=request.target.partition("?")[0], reason=reason)
+            raise ConnectionResetError(reason) from None
 
 
 async def _write_large(output: Output, body: memoryview, turns: WriteScheduler, *, needs_place: bool) -> None:

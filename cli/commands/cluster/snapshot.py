@@ -18,6 +18,7 @@ from rostra.cli.commands.cluster.recovery_key import KEY_FLAG, read_key
 from rostra.cli.commands.cluster.snapshot_agent import run
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, columns, note, progress, say, wide_columns
+from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.wire.conventions.site_changes import describe
 from rostra.wire.errors import RostraError
 
@@ -34,7 +35,7 @@ def _save(call: Call) -> None:
     where = _with_appended(call, Path(_file(call)))
     if where.exists() and not where.is_file():
         raise Failed(f"{where}: exists and is not a regular file; nothing was saved")
-    with failing("Error saving snapshot"), _reporting_errors(where):
+    with unwinding_on_stop(), failing("Error saving snapshot"), _reporting_errors(where):
         saved = save(where, _counted(call.client.follow(path("snapshot"))))
     say(f"Saved and verified snapshot to index {saved.origin.at_index}")
     note(f"{where}: {saved.bytes} bytes, {saved.rows}")

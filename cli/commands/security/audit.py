@@ -12,6 +12,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.timeline import TIME_RANGE, check_time_range, time_range
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import as_json, columns, note, say
+from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.runtime.observability.escape import escape
 from rostra.runtime.parsing.inputs import InputError, read_lines, read_pem
 
@@ -61,6 +62,7 @@ def _described_actors(call: Call, actors: set[str]) -> dict[str, str]:
     return {actor: actor + descriptions.get(actor.partition(" at ")[0], "") for actor in actors}
 
 
+@unwinding_on_stop()
 def _export(call: Call) -> None:
     if not call.args:
         raise Failed("Missing FILE argument: rostra audit export FILE")

@@ -17,6 +17,7 @@ from rostra.cli.api import path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import note, say
+from rostra.cli.stop_signals import unwinding_on_stop
 
 #: Size limit of the captured log.
 LOG_BYTES_MAX = 64 << 20
@@ -57,9 +58,14 @@ def _debug(call: Call) -> int:
         keep(f"{page}.json", _page(call, page))
     if call["state"]:
         missing_before = missing
-        keep("state.snap", client.follow(path("snapshot")))
-        if missing > missing_before:  # a part of a snapshot is of no use
-            (directory / "state.snap").unlink()
+        is_complete = False
+        with unwinding_on_stop():
+            try:
+                keep("state.snap", client.follow(path("snapshot")))
+                is_complete = missing == missing_before
+            finally:
+                if not is_complete:  # a part of a snapshot is of no use
+                    (directory / "state.snap").unlink(missing_ok=True)
     until = time.monotonic() + seconds
     stopped = threading.Event()
     with ThreadPoolExecutor(1) as pool:

@@ -6,6 +6,7 @@ import asyncio
 import io
 import os
 import tempfile
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from rostra.server.state.key_value.kv import SetKey
 from rostra.wire.archive import Archive
 from rostra.wire.errors import NoLeader
 from rostra.wire.feature_level import LEVEL
+from rostra.wire.rpc import Lost
 from rostra.wire.transport.frames import pack
 from tests.support.api.server import Api
 from tests.support.snapshots import snapshot_of
@@ -71,6 +73,18 @@ async def test_interrupted_archive_is_visibly_truncated(api: Api) -> None:
     api.servers.replies["snapshot.save"] = (pack(ABOUT), STATE[:70_000])
     got = await api.raw(b"GET /v1/snapshot HTTP/1.1\r\nHost: a\r\n\r\n")
     assert not got.endswith(b"0\r\n\r\n")
+
+
+async def test_log_blames_the_connection_for_a_cancelled_download(api: Api, capsys: Any) -> None:
+    async def download(*_: object, **__: object) -> AsyncIterator[bytes]:
+        yield pack(ABOUT)
+        raise Lost("the agent left s1")
+
+    api.servers.download = download
+    await api.raw(b"GET /v1/snapshot HTTP/1.1\r\nHost: a\r\n\r\n")
+    logged = capsys.readouterr().err
+    assert "the agent left s1" in logged
+    assert "No cluster leader" not in logged
 
 
 async def test_a_restore_gives_the_servers_the_state_and_what_to_keep(api: Api) -> None:
