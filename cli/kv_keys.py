@@ -10,10 +10,12 @@ from __future__ import annotations
 import binascii
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeVar
 
 from rostra.cli.api import ApiError, Client, key_path, path
 from rostra.cli.api_types import KvEntry
+from rostra.cli.errors import Failed
 
 #: An agent's limit for the request line is 64 KiB.
 _PATH_CHARS_MAX = 60_000
@@ -103,3 +105,12 @@ def _transact(client: Client, verb: str, key: str, *, unless: str = "", **fields
             return None
         raise ApiError(e.code, error) from None
     return [result["KV"] for result in json.loads(answer.body)["Results"] or ()]
+
+
+def explain_closed_lock(client: Client, key: str) -> list[str]:
+    """Return a line that says for how long the lock on `key` stays closed. Return none if it is open, or unknown."""
+    with suppress(Failed):
+        about = client.find(key_path(key), {"why": ""})
+        if isinstance(about, dict) and about.get("ClosedFor"):  # Consul returns a list
+            return [f"The lock is closed for another {about['ClosedFor']}, until its last holder must have stopped"]
+    return []

@@ -27,7 +27,7 @@ _REASONS = {
 
 async def why(request: Request, agent: Agent, key: str) -> Response:
     about = await agent.servers.call(LOCK_STATE, {"key": key}, caller=request.caller)
-    if about["key"] is None and about["past"] is None:
+    if about["key"] is None and about["past"] is None and not about["closed_ms"]:
         return Response(404)
     row = read_row(KVRow, about["key"]) if about["key"] is not None else KVRow(key, b"")
     shown = {

@@ -21,6 +21,7 @@ from rostra.server.recovery.plan import (
     newest_command_ms,
     standing,
 )
+from rostra.wire.conventions.lock_timing import LOCK_DELAY_DEFAULT_MS, closed_ms
 
 #: Limits on how much of the lost data is listed.
 KEYS_SHOWN = 8
@@ -132,6 +133,21 @@ def describe_change(change: Change, plan: RecoveryPlan, backup: Path) -> Iterato
     yield "Now, in this order:"
     for number, text in enumerate(_steps(change, plan, kept), 1):
         yield f"    {number}. {text}"
+    yield ""
+    yield from describe_closed_locks()
+
+
+def describe_closed_locks() -> Iterator[str]:
+    """Yield the lines that say for how long locks stay closed after a recovery or a rebuild."""
+    closed_s = closed_ms(LOCK_DELAY_DEFAULT_MS, 0) / 1000
+    yield (
+        f"No lock can be acquired for {closed_s:g} s after the server starts, so that earlier holders can stop."
+        " A node's raised session_failure_timeout prolongs that time."
+    )
+    yield (
+        "If the lost writes may include a raise of that setting, the server does not know it:"
+        " wait for that timeout before you start the server."
+    )
 
 
 def _steps(change: Change, plan: RecoveryPlan, kept: str) -> Iterator[str]:

@@ -21,7 +21,7 @@ from rostra.server.ca.issue import create_root, sign_leaf
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.engine.evaluation import row_key
 from rostra.server.state.engine.watch_keys import watch_key_hash
-from rostra.server.state.key_value.lock import about_lock
+from rostra.server.state.key_value.lock import ALL_KEYS, about_lock
 from rostra.server.state.key_value.session import SessionInfo
 from rostra.server.state.key_value.txn import Looks
 from rostra.server.state.membership.cluster import Bootstrap, RaiseLevel
@@ -239,7 +239,10 @@ class StoreServers:
             rows = self.store.evaluate(SessionInfo(args["id"])).rows()
             return over_the_wire(rows[0][1]) if rows else None
         if kind == "lock.why":
-            return over_the_wire({**about_lock(self.store.tables, args["key"]), "ends_in_ms": 26_500, "closed_ms": 0})
+            closed = self.store.tables.closed_locks
+            row = closed.get(args["key"]) or closed.get(ALL_KEYS)
+            timers = {"ends_in_ms": 26_500, "closed_ms": row.closed_ms if row else 0}
+            return over_the_wire({**about_lock(self.store.tables, args["key"]), **timers})
         if kind == "txn.read":
             outcome = Looks(over_the_wire(args["parts"])).outcome(self.store.tables)
             return over_the_wire({"outcome": outcome, "known_leader": True, "last_contact_ms": self.last_contact_ms})

@@ -24,6 +24,7 @@ from rostra.cli.commands.cluster.snapshot import opened_with_key
 from rostra.cli.commands.setup.init import FILE_NAME, OFFLINE_START, start_in_background
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import despite_output_errors, joined, note, say
+from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.parsing.inputs import read_secret
 from rostra.wire.conventions.site_changes import describe, to_json
@@ -146,6 +147,9 @@ def _show_management_token(call: Call, rebuild: Rebuild, secret: str) -> None:
 
 
 def _show_next_steps(call: Call, still_valid: Sequence[str]) -> None:
+    from rostra.server.recovery.report import describe_closed_locks
+
+    say("", *describe_closed_locks())
     if not call["start"]:
         say("", "Start the server, or its systemd units:", "")
         say(f"    rostra agent -config-dir={shlex.quote(call['config-dir'])}")
@@ -243,7 +247,7 @@ def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
         if info.role == "server":
             running.append(f"{info.name} ({address})")
 
-    with tempfile.TemporaryDirectory() as directory:
+    with unwinding_on_stop(), tempfile.TemporaryDirectory() as directory:
         identity = certified_identity(rebuild.tables, Path(directory), "rebuild")
         asyncio.run(discover(join_addresses(rebuild.lost), identity, timeout_s=PROBE_S, on_agent=answered))
     if running:

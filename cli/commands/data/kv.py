@@ -11,7 +11,7 @@ from rostra.cli.arguments import bytes_argument, json_argument, text_argument
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag, always
 from rostra.cli.commands.shared import versions
 from rostra.cli.errors import Failed, failing
-from rostra.cli.kv_keys import delete_keys, list_keys, read_keys, write_key
+from rostra.cli.kv_keys import delete_keys, explain_closed_lock, list_keys, read_keys, write_key
 from rostra.cli.output import is_terminal, joined, note, progress, say, say_raw, tabbed, tabbed_json, wide_columns
 
 #: How much `kv put` reads at most. The agent has its own limit, `limits.kv_max_value_size`.
@@ -95,7 +95,7 @@ def _put(call: Call) -> None:
                 ) from None
             raise
     if not done and call["acquire"]:
-        raise Failed("Error! Did not acquire lock")
+        raise Failed(joined(["Error! Did not acquire lock", *explain_closed_lock(call.client, key)]))
     if not done and call["release"]:
         raise Failed("Error! Did not release lock")
     if not done:

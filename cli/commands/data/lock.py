@@ -27,6 +27,7 @@ from rostra.cli.jobs.kept_session import TTL_S, WAIT_S, Session
 from rostra.cli.jobs.mutex import Lock, Semaphore, below, holders_in
 from rostra.cli.jobs.process_tree import ProcessTree
 from rostra.cli.jobs.program import by_shell
+from rostra.cli.kv_keys import explain_closed_lock
 from rostra.cli.output import flush, joined, note, say, wide_columns
 from rostra.runtime.observability import log_queue
 from rostra.runtime.process import syscalls
@@ -60,7 +61,7 @@ def _lock(call: Call) -> int:
             with failing("Lock acquisition failed"):
                 mutex = _set_up(call, client, prefix, session)
                 _say_verbose(call, "Attempting lock acquisition")
-                index = _acquire(mutex, call["timeout"] or call["try"] or math.inf)
+                index = _acquire(mutex, call["timeout"] or call["try"] or math.inf, is_verbose=call["verbose"])
             if index is None:
                 raise Failed(_NOT_TAKEN)
             ended_well = _hold(call, mutex, words, index)
@@ -97,13 +98,18 @@ def _set_up(call: Call, client: Client, prefix: str, session: Session) -> Lock |
     return lock
 
 
-def _acquire(mutex: Lock | Semaphore, timeout_s: float) -> int | None:
+def _acquire(mutex: Lock | Semaphore, timeout_s: float, *, is_verbose: bool) -> int | None:
     """Wait for the lock. Return the index at which it was acquired, or None on timeout. Raises Failed."""
     until = time.monotonic() + timeout_s
     index = 0
+    was_taken = None
     while True:
         rows, index = mutex.read(index, min(WAIT_S, until - time.monotonic()))
         is_taken = mutex.take(rows)
+        if is_verbose and is_taken is False and was_taken is None and isinstance(mutex, Lock):
+            for line in explain_closed_lock(mutex.client, mutex.key):
+                note(line)
+        was_taken = is_taken
         if is_taken:
             rows, _ = mutex.read(0, 0, consistent="")
             if mutex.is_held(rows):
@@ -225,7 +231,10 @@ def _why(call: Call) -> None:
         raise Failed("Error! Missing KEY argument")
     key = call.args[0].removeprefix("/")
     with failing("Error querying the agent"):
-        found = [about for name in (key, below(key, ".lock")) for about in _about(call.client, name)]
+        known = [about for name in (key, below(key, ".lock")) for about in _about(call.client, name)]
+    found = [about for about in known if about["Holder"] or about["LastHold"]]
+    if not found:
+        found = [about for about in known if about["ClosedFor"]][:1]  # a recovery closes both keys
     if not found:
         raise Failed(f"No lock is held at {key}, and no earlier holder is recorded")
     if not call.print_if_json(found):
@@ -240,7 +249,7 @@ def _about(client: Client, key: str) -> Iterator[dict[str, Any]]:
         about = client.find(key_path(name), {"why": ""})
         if isinstance(about, list):
             raise Failed(f"{client.address} is a Consul agent, which does not record the history of locks")
-        if about and (about["Holder"] or about["LastHold"]):
+        if about:
             yield about
 
 

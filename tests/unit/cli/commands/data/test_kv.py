@@ -95,6 +95,21 @@ def test_put_that_did_not_happen_is_exit_1(rostra_cli: Any, agent: Any, words: A
     assert rostra_cli("kv", "put", *words) == (1, "", f"{message}\n")
 
 
+@pytest.mark.parametrize(
+    ("about", "hint"),
+    [
+        ({"ClosedFor": "17s"}, "The lock is closed for another 17s, until its last holder must have stopped\n"),
+        ({"ClosedFor": ""}, ""),
+        ([{"Key": "k"}], ""),
+    ],
+    ids=["closed", "held", "consul"],
+)
+def test_refused_acquisition_names_the_closed_time(rostra_cli: Any, agent: Any, about: Any, hint: str) -> None:
+    agent.on("PUT", "/v1/kv/k", b"false")
+    agent.on("GET", "/v1/kv/k", about)
+    assert rostra_cli("kv", "put", "-acquire", "-session=s", "k") == (1, "", f"Error! Did not acquire lock\n{hint}")
+
+
 def test_put_refuses_data_that_is_not_base_64_and_writes_nothing(rostra_cli: Any, agent: Any) -> None:
     assert rostra_cli("kv", "put", "-base64", "k", "***").err.startswith("Error! Cannot base 64 decode data")
     assert agent.asked == []

@@ -15,6 +15,7 @@ import pytest
 
 from rostra.cli.jobs.mutex import LOCK_FLAGS, SEMAPHORE_FLAGS
 from rostra.server.state.key_value.kv import ListKeys, SetKey
+from rostra.server.state.key_value.lock import CloseAllLocks
 from rostra.server.state.key_value.session import DestroySession, Sessions
 from rostra.server.state.membership.cluster import RaiseLevel
 from rostra.wire.feature_level import LEVEL
@@ -203,6 +204,21 @@ async def test_why_names_the_holder_and_what_ended_the_last_hold(locks: Locks) -
     _, told, _ = await locks.run("why", "x/.lock")
     assert "nobody" in told
     assert "it was released" in told
+
+
+async def test_why_shows_a_closed_lock_without_a_history(locks: Locks) -> None:
+    locks.api.servers.apply(CloseAllLocks(18_000))
+    status, told, _ = await locks.run("why", "x")
+    assert status == 0
+    assert told.count("for another 18s") == 1
+
+
+async def test_verbose_contender_is_told_once_that_the_lock_is_closed(locks: Locks) -> None:
+    locks.api.servers.apply(CloseAllLocks(18_000))
+    status, out, err = await locks.run("-verbose", "-timeout=200ms", "x", "true")
+    assert status == 1
+    assert out.endswith(WAITS.decode())
+    assert err.count("The lock is closed for another 18s") == 1
 
 
 def test_the_example_of_fencing_in_the_docs_refuses_an_older_holder(tmp_path: Path) -> None:
