@@ -40,11 +40,15 @@ class SingleFlight(Generic[T]):
         """Return a future of the result of the next call of `run`.
 
         If that call raises a RostraError, so does the future. If it fails in any other way, the future raises NoLeader.
+        While the process stops, this method raises NoLeader.
         """
         if not self._next:
             self._since = self._clock()
             if self._task is None or self._task.done():
-                self._task = self._spawn(self._work())
+                try:
+                    self._task = self._spawn(self._work())
+                except RuntimeError:  # the task's owner has stopped, but the caller's has not yet
+                    raise NoLeader from None
         waiter: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._next.append(waiter)
         return waiter

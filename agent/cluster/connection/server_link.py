@@ -775,17 +775,23 @@ class _Begun:
             link._outstanding[self._sequence] = None
             rest = (self._kind, self._args, self._caller, time.monotonic() + link.left_s(self.deadline), error.was_sent)
             try:
-                link._spawn(link._write(self._sequence, *rest)).add_done_callback(self._ended)
+                link._spawn(self._retry(*rest)).add_done_callback(self._ended)
                 return
             except RuntimeError:  # this agent stops
                 error = Timeout(UNKNOWN)
         del link._outstanding[self._sequence]
         self._outcome.set_exception(error)
 
+    async def _retry(self, *arguments: Any) -> object:
+        """Return the write's result or its error. The task's owner would report a raised error as a defect."""
+        try:
+            return await self._link._write(self._sequence, *arguments)
+        except RostraError as e:
+            return e.detached()
+
     def _ended(self, task: asyncio.Task[object]) -> None:
-        error = Timeout(UNKNOWN) if task.cancelled() else task.exception()
-        if error is None:
-            self._outcome.set_result(task.result())
+        outcome = Timeout(UNKNOWN) if task.cancelled() else task.exception() or task.result()
+        if isinstance(outcome, Exception):
+            self._outcome.set_exception(outcome)
         else:
-            assert isinstance(error, Exception)
-            self._outcome.set_exception(error)
+            self._outcome.set_result(outcome)

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from rostra.runtime.concurrency.single_flight import SingleFlight as SharedRounds
+from rostra.runtime.concurrency.tasks import Tasks
 from rostra.wire.errors import NoLeader
 
 
@@ -78,3 +79,12 @@ async def test_failed_round_fails_its_waiters(error: Any) -> None:
     rounds.begun[0].set_exception(error)
     with pytest.raises(NoLeader):
         await request
+
+
+async def test_request_after_the_owner_has_stopped_gets_no_leader() -> None:
+    owner = Tasks("owner")
+    rounds = SharedRounds(asyncio.sleep, lambda work: owner.start("round", work))
+    await owner.stop()
+
+    with pytest.raises(NoLeader):
+        await rounds.join()

@@ -17,6 +17,8 @@ from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.http.errors import error_response
 from rostra.agent.http.errors import outcome as outcome_header
+from rostra.runtime.concurrency.tasks import Tasks
+from rostra.runtime.observability import conditions
 from rostra.server.leader.failure_detector import MOVING_S
 from rostra.server.state.discovery.catalog import ServiceNames
 from rostra.server.state.key_value.kv import SetKey
@@ -182,6 +184,20 @@ async def test_refused_write_is_reported_as_refused(start: Any, write: Any, scri
     session, _ = await start(*script)
     with pytest.raises(Conflict):
         await write(session, 5)
+
+
+@pytest.mark.parametrize("second", [("err", "conflict", "x"), NO_LEADER, UNKNOWN])
+async def test_error_of_a_retried_write_is_no_defect(start: Any, write: Any, second: Any) -> None:
+    session, _ = await start(LOSE, second)
+    owner = Tasks("agent")
+    session._spawn = lambda work: owner.start("retry", work)
+    defects = conditions.defects()
+
+    with pytest.raises((Conflict, Timeout)):
+        await write(session, 5)
+    await owner.stop()
+
+    assert conditions.defects() == defects
 
 
 async def test_a_write_that_no_leader_took_is_not_done(start: Any, write: Any) -> None:
