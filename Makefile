@@ -60,6 +60,10 @@ sim: compiled  ## Simulate SEEDS=n clusters with faults; SEED=x alone replays on
 sim-links: compiled  ## Simulate linked sites in the same way; SCENARIO=faults, procedures or migration
 	@$(VENV)/bin/python -m tests.sim.links.run $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SEED),--seed $(SEED))
 
+sim-system: compiled  ## Simulate whole sites, with agents, TLS and ACLs; SEEDS=20 FIRST=0; SEED=x [EVENTS=3,7] replays one
+	@$(VENV)/bin/python -m tests.sim.system $(if $(SEEDS),--seeds $(SEEDS) --report) $(if $(FIRST),--first $(FIRST)) \
+	  $(if $(SEED),--seed $(SEED)) $(if $(EVENTS),--events $(EVENTS))
+
 torture: compiled  ## Check the promises of a whole cluster under overlapping events; MINUTES=10 SEED= ROUND= SCHEDULE=
 	@$(VENV)/bin/python -m tests.torture --minutes $(or $(MINUTES),10) $(if $(SEED),--seed $(SEED)) $(if $(ROUND),--round $(ROUND)) $(if $(SCHEDULE),--schedule $(SCHEDULE))
 

@@ -97,7 +97,8 @@ class Torture:
         if is_upgrade:
             self._close_fleet()
         if self._rounds is None:
-            self._rounds = Rounds(VERSIONS[-1] if is_upgrade else self._options.release)
+            self._rounds = Rounds(VERSIONS[-1] if is_upgrade else self._options.release, self._options.seed)
+            print(f"settings: {self._rounds.settings or 'the defaults'}", flush=True)
             self._rounds.start()
         print(f"{self._minutes():5.1f} min  {name}: {', '.join(event.kind for _, event in numbered)}", flush=True)
         record = self._rounds.run([event for _, event in numbered])

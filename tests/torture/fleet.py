@@ -23,6 +23,7 @@ from typing import Any
 
 from rostra.agent.xds.program import find_envoy
 from tests.support import processes as support
+from tests.support.generated.settings import nested
 from tests.support.isolation import INSIDE, inside
 from tests.support.network import Network, run
 from tests.support.nodes import HTTP
@@ -103,6 +104,7 @@ class FleetHost(Host):
         assert done.status == 0, f"rostra init at {self.name}: {done.err}"
         settings = timers.SETTINGS | (timers.SERVER_SETTINGS if self.is_server else {})
         (self.config_dir / "timers.json").write_text(json.dumps(settings))
+        (self.config_dir / "drawn.json").write_text(json.dumps(nested(self._fleet.settings)))
         (self.config_dir / "threads.hcl").write_text("proxy { envoy_threads = 1 }")
         return done
 
@@ -178,11 +180,13 @@ class FleetHost(Host):
 class Fleet(TortureCluster):
     """`hosts` are those of the primary, dc1. All run the release `version` at first, or for "" this checkout."""
 
-    def __init__(self, processes: Processes, version: str, note: Callable[[str], None]) -> None:
+    def __init__(self, processes: Processes, version: str, note: Callable[[str], None], settings: dict) -> None:
         assert INSIDE in os.environ, "a fleet needs private namespaces"
         self.processes = processes
         self.directory = processes.directory
         self.note = note
+        #: By dotted key: further settings of every host.
+        self.settings = settings
         self.network = Network([*SERVERS, *CLIENTS, SECONDARY])
         resolv_conf = self.directory / "resolv.conf"
         resolv_conf.write_text(f"nameserver {LOOPBACK}\n")

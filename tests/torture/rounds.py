@@ -23,6 +23,7 @@ from tests.torture.events.injection import (
     Stage,
 )
 from tests.torture.fleet import Fleet, FleetHost
+from tests.torture.generated import draw_settings
 from tests.torture.promises import NOTICED_S, Promise, Record
 from tests.torture.reach import Part
 from tests.torture.recovery import Recovery, doctor
@@ -33,10 +34,12 @@ from tests.torture.workloads import Workloads
 class Rounds:
     """A fleet of the release `version`, or for "" of this checkout. Call `start` first, and `close` in any case."""
 
-    def __init__(self, version: str) -> None:
+    def __init__(self, version: str, seed: int) -> None:
         self._processes = Processes()
-        self._fleet = Fleet(self._processes, version, lambda text: self.workloads.record.note(text))
-        self.workloads = Workloads(self._fleet)
+        #: A release may lack the settings of this checkout.
+        self.settings = {} if version else draw_settings(seed)
+        self._fleet = Fleet(self._processes, version, lambda text: self.workloads.record.note(text), self.settings)
+        self.workloads = Workloads(self._fleet, seed)
         self._stage = Stage(self._fleet, Applications(self._fleet), self.workloads)
         self._recovery: Recovery | None = None
         #: By kind: how many events took effect, and how many could not prove it.

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from tests.support.processes import ROSTRA, NotYet
 from tests.torture.changes import Change, Place, changes
 from tests.torture.fleet import REQUEST_ERRORS, SECONDARY, SERVERS, Fleet
+from tests.torture.generated import GeneratedRequests
 from tests.torture.keys import Keys
 from tests.torture.locks import Locks
 from tests.torture.probes import Probe, probes
@@ -24,6 +25,7 @@ from tests.torture.replicated import Watcher
 
 PROBE_PAUSE_S = (1.0, 2.5)
 CHANGE_PAUSE_S = 3.0
+GENERATED_PAUSE_S = 2.0
 #: How long a change is awaited on a touched path, which delays the next change.
 TOUCHED_WAIT_S = 2.0
 POLL_S = 0.3
@@ -36,7 +38,7 @@ CONSUL = os.environ.get("ROSTRA_CONSUL_BIN", "")
 class Workloads:
     """`record` is that of the current round. Its violations are ignored until the fleet has first worked."""
 
-    def __init__(self, fleet: Fleet) -> None:
+    def __init__(self, fleet: Fleet, seed: int) -> None:
         self.reach = Reach(SERVERS, SECONDARY)
         self.record = Record()
         self.outcomes: Counter[tuple[str, str]] = Counter()
@@ -54,6 +56,7 @@ class Workloads:
         self._latest = {each.name: (0.0, "no result yet") for each in (*self._probes, *self._changes)}
         #: By subject: since when it has been breaking a promise without a pause.
         self._broken_since: dict[str, float] = {}
+        self._generated = GeneratedRequests(fleet, seed)
         self.keys = Keys(fleet, self._loop)
         self.locks = Locks(fleet, random.Random(0), program=[CONSUL] if CONSUL else ROSTRA)
 
@@ -67,6 +70,8 @@ class Workloads:
             self._in_thread(self._repeat_probe, probe)
         for change in self._changes:
             self._in_thread(self._repeat_change, change)
+        for send_next in self._generated.senders():
+            self._in_thread(self._repeat_generated, send_next)
 
     def stop(self) -> None:
         async def cancel_all() -> None:
@@ -148,6 +153,10 @@ class Workloads:
             ]
             late = [place.name for place, wait in zip(change.places, waits, strict=True) if not wait.result()]
             self._latest[change.name] = (began, f"{description} does not apply at {', '.join(late)}" if late else "")
+
+    def _repeat_generated(self, send_next: Callable[[], str]) -> None:
+        while not self._ending.wait(GENERATED_PAUSE_S):
+            self.outcomes["generated requests", send_next()] += 1
 
     def _wait_for(self, place: Place, change: Change, description: str, acknowledged: float) -> bool:
         """Return whether the change applied in time."""

@@ -1,0 +1,164 @@
+"""Readers and operators' actions, which `tests/support/generated/` draws from the route table."""
+
+from __future__ import annotations
+
+import math
+import random
+from contextlib import suppress
+
+from tests.sim.system.client import BROKEN, TIMED_OUT, Client
+from tests.sim.system.hosts import Host
+from tests.sim.system.kernel.scheduler import kernel, sleep
+from tests.sim.system.world import PRIMARY, PROGRESS, SECONDARY, World
+from tests.support.generated import requests
+from tests.support.generated.requests import Generator, Request, Response, Unavailable
+
+#: The variables that name what the workloads depend on.
+LIVE = {"live_session", "live_key", "live_node", "snapshot"}
+#: The variables that change within a burst of requests for one object.
+VARYING = {"new", "status", "action", "enable"}
+STREAM_S = 20.0
+ATTEMPTS = 8
+#: How long an agent takes to register again what an operator has removed from the catalog.
+RESYNC_S = 20.0
+
+
+class Actions:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._generator = Generator(self._send)
+        self._restores = 0
+        rng = world.rng("routes")
+        self._routes = requests.draw_routes(rng, rng.choice((3, 10, 30)), lambda name: not name.startswith("GET "))
+        #: The routes that can be aimed at the workloads. Incidents use these.
+        self._aimed_routes = requests.draw_routes(rng, rng.choice((1, 2, 4)), _can_be_aimed)
+
+    def act(self, number: int, focus: Host | None, rng: random.Random) -> None:
+        """Send a write, or sometimes a burst of one route's writes."""
+        route = rng.choice(self._aimed_routes if focus else self._routes)
+        count = 1 if focus else rng.choice((1, 1, 1, 1, 1, 1, 10, 30))
+        has_one_object = rng.random() < 0.5
+        scene = self._scene(focus)
+        until = kernel.now + STREAM_S
+        for sent in range(count):
+            began = kernel.now
+            with suppress(Unavailable):
+                request, response = self._generator.perform(route, rng, scene)
+                if not sent:
+                    others = f", and {count - 1} more of its route" if count > 1 and not request.effect else ""
+                    self._world.note(f"EVENT {number}: {request}: {response.status}{others}", at_s=began)
+                if request.effect or kernel.now > until:
+                    return
+                if has_one_object:
+                    scene |= {name: [value] for name, value in request.values.items() if name not in VARYING}
+
+    def try_every_route(self, rng: random.Random) -> None:
+        """Send requests until each route has succeeded. The routes with lasting effects come last."""
+        failures = []
+        for route in sorted(requests.routes(), key=_severity):
+            outcome = ""
+            for _ in range(ATTEMPTS):
+                try:
+                    request, response = self._generator.perform(route, rng, self._scene(self._world.hosts[0]))
+                except Unavailable as e:
+                    outcome = outcome or f"no value for {e}"
+                    continue
+                outcome = "" if response.status == 200 else f"{request} got {response}"
+                sleep(5 if request.effect else 0.1)
+                if not outcome:
+                    break
+            failures += [f"{route}: {outcome}"] if outcome else []
+        if failures:
+            advice = "add an example to tests/support/generated/examples.txt, or a reason to EXCLUDED"
+            self._world.violate(PROGRESS, "\n".join([f"these routes never succeeded; {advice}", *failures]))
+
+    def read(self, host: Host, route: str, pause_s: float, rng: random.Random) -> None:
+        """Poll a route at this host, as an open page of the web UI or an application does."""
+        while True:
+            sleep(pause_s * rng.uniform(0.1, 1.9))
+            with suppress(Unavailable):
+                self._generator.perform(route, rng, self._scene(None) | {"host": [host.name]})
+
+    def _scene(self, focus: Host | None) -> dict[str, list[str]]:
+        world = self._world
+        is_aimed = focus is not None and world.holder is not None
+        _, session, key, site = world.holder if is_aimed else (None, "", "", "")
+        sessions = [session] if is_aimed else []
+        return {
+            "host": [host.name for host in world.primary if host.excused_until < math.inf],
+            "node": [host.name for host in world.primary],
+            "server": [host.name for host in world.servers()],
+            "server_address": [host.address for host in world.servers()],
+            "client": [host.name for host in world.primary if not host.is_server],
+            "secondary": [host.name for host in world.servers(SECONDARY)],
+            "dc": [PRIMARY, SECONDARY] if world.plan.has_secondary else [],
+            "live_node": [focus.name] if is_aimed and focus.site == PRIMARY else [],
+            "live_session": sessions,
+            "live_key": [key] if is_aimed else [],
+            "live_site": [site] if is_aimed else [],
+        }
+
+    def _send(self, request: Request) -> Response:
+        world = self._world
+        host = world.by_name[request.at]
+        self._touch(request, host)
+        if request.effect == "restores":
+            self._begin_restore()
+        response = Client(host).request(
+            request.method, request.path, request.body, token=request.token, timeout_s=STREAM_S
+        )
+        self._touch(request, host)
+        world.trace(f"{request} got {response}"[:400])
+        if response.status == 200:
+            world.count("route", request.route)
+        if request.effect == "restores":
+            world.operator.start_thread(lambda: self._end_restore(response))
+        elif request.effect == "leaves":
+            kernel.after(world.rng(kernel.now).uniform(25, 40), host.agent.start)
+        return response
+
+    def _touch(self, request: Request, host: Host) -> None:
+        """Record what a write may disturb. This is called before it is sent, and again after its response."""
+        world = self._world
+        if request.method == "GET":
+            return
+        for name in LIVE & request.values.keys() - {"snapshot"}:
+            world.touched_at[request.values[name]] = kernel.now
+        if "live_node" in request.values:
+            world.excuse(world.by_name[request.values["live_node"]], RESYNC_S)
+        if request.effect == "leaves":
+            world.excuse(host, STREAM_S)
+        elif request.effect == "retires":
+            world.excuse(world.by_name[request.values["client"]], math.inf)
+        elif request.effect == "reshapes":
+            world.reshaped_by = request.route
+
+    def _begin_restore(self) -> None:
+        self._restores += 1
+        self._world.epoch |= 1
+        self._world.restored_at = math.inf
+
+    def _end_restore(self, response: Response) -> None:
+        """End the epoch of a restore. One without a clear outcome may still apply, until the cluster has worked."""
+        world = self._world
+        if response.status in (BROKEN, TIMED_OUT, 500):
+            began = kernel.now
+            while kernel.now < began + 30 or any(host.troubled_at > kernel.now - 15 for host in world.servers()):
+                sleep(1)
+        self._restores -= 1
+        if not self._restores:
+            world.epoch += 1
+            world.restored_at = kernel.now
+
+
+def _can_be_aimed(route: str) -> bool:
+    return not route.startswith("GET ") and any(
+        LIVE.intersection(requests.variables_of(example)) or example.headers.get("effect") in ("leaves", "elects")
+        for example in requests.examples()[route]
+    )
+
+
+def _severity(route: str) -> int:
+    effects = {example.headers.get("effect") for example in requests.examples()[route]}
+    needs_revocation = "revoke" in route
+    return 2 * ("reshapes" in effects) + ("leaves" in effects or needs_revocation)

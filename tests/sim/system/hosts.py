@@ -1,0 +1,115 @@
+"""A host as Ansible installs it: its configuration, its units, and the applications that it runs."""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+import signal
+import uuid
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from rostra.agent import config
+from rostra.agent.main import main as agent_main
+from rostra.agent.run import main_server
+from tests.sim.system.kernel import sockets
+from tests.sim.system.kernel.disks import WRITEBACK_S, Disk
+from tests.sim.system.kernel.network import network
+from tests.sim.system.kernel.scheduler import Machine, Process, kernel
+from tests.sim.system.units import Unit
+from tests.support.generated.settings import nested
+
+_BOOT_ID = "proc/sys/kernel/random/boot_id"
+_SYSTEM_FILES = {
+    _BOOT_ID: "",
+    "proc/self/statm": "30000 20000 2000 1 0 20000 0\n",
+    "proc/meminfo": "".join(f"{name}: 4000000 kB\n" for name in ("MemTotal", "MemFree", "MemAvailable")),
+    "proc/cpuinfo": "processor: 0\n",
+    "proc/uptime": "100.0 100.0\n",
+    "proc/loadavg": "0.1 0.1 0.1 1/100 100\n",
+    "etc/hosts": "127.0.0.1 localhost\n",
+}
+
+
+class Host(Machine):
+    def __init__(
+        self, name: str, address: str, site: str, directory: Path, report: Callable[[Unit, str], None]
+    ) -> None:
+        super().__init__(name, address, site)
+        network.machines[address] = self
+        self.is_server = name.startswith("s")
+        self.disk = Disk(directory / name)
+        self.disk.data.mkdir(0o700, parents=True)
+        self.config_dir = self.disk.root / "config"
+        self.config_dir.mkdir()
+        for path, text in _SYSTEM_FILES.items():
+            (self.disk.root / path).parent.mkdir(parents=True, exist_ok=True)
+            (self.disk.root / path).write_text(text)
+        #: By dotted key: the settings that the seed has drawn.
+        self.settings: dict[str, Any] = {}
+        self.arguments = [f"-config-dir={self.config_dir}"]
+        self.agent = Unit(self, "agent", partial(agent_main, self.arguments), report, restarts_always=False)
+        self.server = Unit(self, "server", partial(main_server, self.arguments), report, restarts_always=True)
+        self.units = [self.server, self.agent] if self.is_server else [self.agent]
+        #: Each runs in a thread of one process, from every boot on.
+        self.applications: list[Callable[[], object]] = []
+        #: The last time at which an event touched it, or at which it could not reach a healthy majority.
+        self.troubled_at = 0.0
+        self.excused_until = 0.0
+        self.frozen_while_troubled_at = -math.inf
+        self.lost_power_at = -math.inf
+        self._write_back()
+
+    def configure(self, settings: dict[str, Any]) -> None:
+        own = {"node_name": self.name, "datacenter": self.site, "data_dir": str(self.disk.data)}
+        own |= {"bind_addr": self.address, "client_addr": f"127.0.0.1 {self.address}", "server": self.is_server}
+        (self.config_dir / "base.json").write_text(json.dumps(nested(own | settings)))
+
+    def add_setting(self, key: str, value: object) -> bool:
+        """Add a setting to the configuration files. Return False, and add nothing, if the product refuses it."""
+        path = self.config_dir / "drawn.json"
+        path.write_text(json.dumps(nested(self.settings | {key: value})))
+        try:
+            config.load(self.arguments)
+        except config.ConfigErrors:
+            path.write_text(json.dumps(nested(self.settings)))
+            return False
+        self.settings[key] = value
+        return True
+
+    def boot(self) -> None:
+        self.is_on = True
+        self.booted_at = kernel.now - kernel.rng.uniform(5, 20)
+        (self.disk.root / _BOOT_ID).write_text(f"{uuid.uuid4()}\n")
+        applications = Process(self, f"{self.name}/applications")
+        applications.cleanups.append(partial(sockets.close_all, applications))
+        for application in self.applications:
+            applications.start_thread(application)
+        if self.is_server:
+            self.server.start()
+            self._start_agent_after_server(self.booted_at)
+        else:
+            self.agent.start()
+
+    def lose_power(self, rng: random.Random) -> None:
+        self.is_on = False
+        self.lost_power_at = kernel.now
+        for process in list(self.processes):
+            process.end(-signal.SIGKILL)
+        self.disk.lose_power(rng)
+
+    def _start_agent_after_server(self, booted_at: float) -> None:
+        if booted_at != self.booted_at:
+            return
+        if self.server.is_ready or (self.server.process is None and (self.disk.data / "server-unit").exists()):
+            self.agent.start()
+        else:
+            kernel.after(0.1, self._start_agent_after_server, booted_at)
+
+    def _write_back(self) -> None:
+        if not self.disk.hangs:
+            self.disk.write_back()
+        kernel.after(WRITEBACK_S, self._write_back)

@@ -1,0 +1,72 @@
+"""Draws the plan of a run from its seed: the sites, the workloads and the events. The product is not consulted.
+
+Each seed enables only a few kinds of fault and a few routes, so that those overlap often. Events come in *incidents*:
+several events within seconds, which are aimed at one host, at its server or at the leader.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+#: The kinds of event that are not faults. Settings and readers apply from the start.
+SETTING = "setting"
+READER = "reader"
+ACTION = "action"
+EVERY_ROUTE = "every route"
+#: The workloads and conditions that only some seeds have. They are events too, so that a failure can shed them.
+OPTIONAL = ("semaphore", "large values", "busy writer", "lock at the other site", "small Raft log")
+
+
+@dataclass(frozen=True)
+class Event:
+    kind: str
+    #: The seed of its own choices.
+    seed: int
+    #: Seconds after the cluster has first worked.
+    at_s: float = 0.0
+    incident: int = 0
+    number: int = 0
+
+
+@dataclass(frozen=True)
+class Plan:
+    seed: int
+    servers: int
+    has_secondary: bool
+    duration_s: float
+    events: tuple[Event, ...]
+    #: A regular expression for violations that are only counted, so that a known bug hides no others.
+    known: str = ""
+
+    def only(self, numbers: Sequence[int] | None) -> Plan:
+        return self if numbers is None else replace(self, events=tuple(e for e in self.events if e.number in numbers))
+
+
+def draw(seed: int, faults: Sequence[str]) -> Plan:
+    """Return the plan of a seed. A kind that is repeated in `faults` is enabled more often."""
+    rng = random.Random(seed)
+    duration_s = rng.choice((60, 120, 120))
+    enabled = rng.sample(faults, rng.randint(1, 5))
+    kinds = [SETTING] * rng.choice((0, 4, 12, 30)) + [READER] * rng.choice((0, 2, 5, 8))
+    kinds += [name for name in OPTIONAL if rng.random() < 0.4]
+    events = [Event(kind, rng.getrandbits(32)) for kind in kinds]
+    timed = []
+    action_share = rng.choice((0.0, 0.25, 0.5))
+    for incident in range(duration_s // rng.choice((15, 30))):
+        at_s = rng.uniform(0, duration_s - 15)
+        for _ in range(rng.randint(1, 5)):
+            kind = ACTION if rng.random() < action_share else rng.choice(enabled)
+            timed.append(Event(kind, rng.getrandbits(32), at_s, incident + 1))
+            at_s = min(at_s + 25 ** rng.uniform(-0.5, 1), duration_s)
+    for _ in range(duration_s // rng.choice((3, 12))):
+        timed.append(Event(ACTION, rng.getrandbits(32), rng.uniform(0, duration_s)))
+    events += sorted(timed, key=lambda event: event.at_s)
+    numbered = tuple(replace(event, number=number) for number, event in enumerate(events, 1))
+    return Plan(seed, rng.choice((1, 3, 3, 3, 3, 3, 3, 3, 3, 4)), rng.random() < 0.35, duration_s, numbered)
+
+
+def every_route() -> Plan:
+    """Return a plan without faults, in which every route must succeed."""
+    return Plan(0, 3, True, 600, (Event(EVERY_ROUTE, 0, number=1),))

@@ -1,0 +1,220 @@
+"""Runs one plan: starts the sites and the workloads, injects the events, and waits for the recovery."""
+
+from __future__ import annotations
+
+import io
+import random
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from functools import partial, partialmethod
+from pathlib import Path
+
+from rostra.runtime.observability import log
+from rostra.server.raft.log import Limits, RaftLog
+from tests.sim.system import plan as plans
+from tests.sim.system.actions import Actions
+from tests.sim.system.faults import FAULTS, Fault
+from tests.sim.system.hosts import Host
+from tests.sim.system.kernel import entropy
+from tests.sim.system.kernel.network import network
+from tests.sim.system.kernel.scheduler import kernel, sleep
+from tests.sim.system.plan import Event, Plan
+from tests.sim.system.recovery import Recovery
+from tests.sim.system.workloads import changes
+from tests.sim.system.workloads.locks import Lock
+from tests.sim.system.workloads.registers import Registers, write_large_values
+from tests.sim.system.workloads.services import Service, look_up_services
+from tests.sim.system.world import PRIMARY, PROGRESS, SECONDARY, Record, World
+from tests.support.generated import requests, settings
+from tests.torture.promises import RECOVERED_S, Promise
+
+#: The largest error in the speed of a host's clocks: ten times that of a poor crystal.
+DRIFT_MAX = 0.001
+#: How long the last faults may go on after the last event has begun.
+LAST_FAULTS_S = 30.0
+#: The longest `session_failure_timeout` that is drawn adds this much to the end of a session, and again to its lock.
+RAISED_TIMEOUT_S = 50.0
+
+
+def run(plan: Plan, directory: Path, trace: Callable[[str], None] | None) -> Record:
+    """Run a plan. This uses up the process, because simulated processes never really end."""
+    began_cpu_s = time.process_time()
+    entropy.seed(plan.seed)
+    kernel.rng.seed(f"kernel {plan.seed}")
+    world = World(plan, directory, trace)
+    _capture_output(world)
+    world.operator.start_thread(Run(world).operate)
+    kernel.run()
+    record = world.record
+    record.digest = kernel.digest.hexdigest()[:16]
+    record.simulated_s = kernel.now
+    record.cpu_s = time.process_time() - began_cpu_s
+    return record
+
+
+class Run:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._actions = Actions(world)
+        self._registers = Registers(world)
+        self._lock = Lock(world, "leader", PRIMARY)
+        self._services = [Service(world, host, world.rng("service", host)) for host in world.hosts]
+        self._recovery = Recovery(world, self._registers, self._lock, self._services)
+        self._focuses: dict[int, Host] = {}
+        self._has_started = threading.Event()
+        self._events_in_progress = 0
+
+    def operate(self) -> None:
+        world = self._world
+        self._add_workloads()
+        timed = [event for event in world.plan.events if not self._prepare(event)]
+        rng = world.rng("machines")
+        network.between_sites_s = rng.choice((0.002, 0.02, 0.08))
+        for host in world.hosts:
+            host.clock_rate = 1 + rng.uniform(-DRIFT_MAX, DRIFT_MAX)
+            host.boot()
+        if problem := self._recovery.wait(2 * RECOVERED_S, asks_doctor=False):
+            world.violate(PROGRESS, f"the cluster does not work before any event: {problem}")
+        world.note("everything works")
+        self._has_started.set()
+        world.calm_at = kernel.now + world.plan.duration_s + LAST_FAULTS_S
+        world.operator.start_thread(self._recovery.watch_doctor)
+        self._events_in_progress = len(timed)
+        for event in timed:
+            world.operator.start_thread(partial(self._happen, event))
+        while self._events_in_progress:
+            sleep(1)
+        world.is_calm = True
+        self._lock.end_programs()
+        self._judge_recovery()
+        self._registers.judge()
+        kernel.is_stopped = True
+
+    def _judge_recovery(self) -> None:
+        world = self._world
+        is_raised = any("session_failure_timeout" in host.settings for host in world.hosts)
+        within_s = 0 if world.reshaped_by else RECOVERED_S + 2 * RAISED_TIMEOUT_S * is_raised
+        if problem := self._recovery.wait(within_s, asks_doctor=True):
+            excuse = "an operator has reshaped the cluster" if world.reshaped_by else ""
+            world.violate(Promise.RECOVERS.value, problem, excuse=excuse)
+
+    def _add_workloads(self) -> None:
+        world = self._world
+        watched_key = changes.WatchedKey(world)
+        all_changes = [changes.Revocation(world), changes.Deny(world), changes.Deregistration(world), watched_key]
+        for change in all_changes:
+            world.operator.start_thread(partial(change.repeat, world.rng(change.name)))
+        for host, service in zip(world.hosts, self._services):
+            host.applications += [
+                service.listen,
+                partial(service.keep, world.rng("keep", host)),
+                partial(look_up_services, host, self._services, world.rng("lookups", host)),
+                partial(self._registers.use, host, world.rng("registers", host), 4.0),
+                partial(watched_key.watch, host),
+                *(partial(change.probe, host, world.rng(change.name, host)) for change in all_changes),
+            ]
+        self._contend(self._lock, world.rng("contenders").sample(world.primary, 3))
+
+    def _contend(self, lock: Lock, hosts: list[Host]) -> None:
+        for host in hosts:
+            host.applications.append(partial(lock.contend, host, self._world.rng(lock.key, host)))
+
+    def _prepare(self, event: Event) -> bool:
+        """Apply an event that lasts from the start. Return False if it is not of such a kind."""
+        world = self._world
+        rng = random.Random(event.seed)
+        some_hosts = rng.choice((world.hosts, world.hosts, rng.sample(world.hosts, 2)))
+        description = event.kind
+        if event.kind == plans.SETTING:
+            key, value = settings.draw(rng)
+            hosts = [host for host in some_hosts if host.add_setting(key, value)]
+            description = f"{key} = {value!r} at {hosts}"
+            world.count("setting" if hosts else "refused setting", key)
+        elif event.kind == plans.READER:
+            (route,) = requests.draw_routes(rng, 1, lambda name: name.startswith("GET "))
+            clients = rng.choice((1, 1, 4))
+            pause_s = rng.choice((10, 30))
+            for host in some_hosts:
+                for number in range(clients):
+                    reader = partial(self._actions.read, host, route, pause_s, world.rng(event.seed, host, number))
+                    host.applications.append(partial(self._after_start, reader))
+            description = f"{clients} clients at each of {some_hosts} poll {route}"
+        elif event.kind == "semaphore":
+            self._contend(Lock(world, "slots", PRIMARY, limit=2), world.primary)
+        elif event.kind == "lock at the other site":
+            if world.plan.has_secondary:
+                self._contend(Lock(world, "remote", SECONDARY), [rng.choice(world.primary), world.hosts[-1]])
+        elif event.kind == "large values":
+            host = rng.choice(world.primary)
+            host.applications.append(partial(write_large_values, host, rng))
+        elif event.kind == "small Raft log":  # so that snapshots are taken and sent
+            limits = Limits(segment_bytes=8 << 10, snapshot_log_bytes=16 << 10, chunk_bytes=4 << 10)
+            RaftLog.__init__ = partialmethod(RaftLog.__init__, limits=limits)
+        elif event.kind == "busy writer":
+            host = rng.choice(world.primary)
+            host.applications.append(partial(self._registers.use, host, rng, 0.3))
+        else:
+            return False
+        world.note(f"EVENT {event.number}: {description}")
+        return True
+
+    def _after_start(self, work: Callable[[], None]) -> None:
+        while not self._has_started.is_set():
+            sleep(1)
+        work()
+
+    def _happen(self, event: Event) -> None:
+        world = self._world
+        rng = random.Random(event.seed)
+        sleep(event.at_s)
+        if event.incident and rng.random() < 0.3:  # strike while the product reacts to something
+            has_logged = threading.Event()
+            world.on_next_log.append(has_logged.set)
+            has_logged.wait(8)
+            sleep(10 ** rng.uniform(-3, 0))
+        focus = self._focus(event.incident) if event.incident else None
+        if event.kind == plans.EVERY_ROUTE:
+            self._actions.try_every_route(rng)
+        elif event.kind == plans.ACTION:
+            self._actions.act(event.number, focus, rng)
+        else:
+            leader = world.leaders.get(focus.site)
+            host = rng.choice((focus, focus, focus, world.server_of(focus), world.server_of(focus), leader, None))
+            world.count("fault", event.kind)
+            FAULTS[event.kind](Fault(world, event.number, host or rng.choice(world.hosts), rng))
+        self._events_in_progress -= 1
+
+    def _focus(self, incident: int) -> Host:
+        """Return the host that an incident is aimed at, which is chosen at its first event."""
+        world = self._world
+        if incident not in self._focuses:
+            rng = world.rng("focus", incident)
+            holder = world.holder and world.holder[0]
+            focus = rng.choice((holder, holder, holder, world.leaders.get(PRIMARY), None))
+            self._focuses[incident] = focus or rng.choice(world.hosts)
+        return self._focuses[incident]
+
+
+def _capture_output(world: World) -> None:
+    """Send the product's log to the world, and what a process prints to its `output` or else to the timeline."""
+    write = log.Log.write
+
+    def write_log(logger: log.Log, level: str, event: str, fields: Mapping[str, object]) -> None:
+        if log.LEVELS[level] >= log.LEVELS["info"] and kernel.process.output is None:
+            world.log(level, event, fields)
+        if log.subscribers():
+            log._stream = io.StringIO()
+            write(logger, level, event, fields)
+
+    class Output(io.StringIO):
+        def write(self, text: str) -> int:
+            if kernel.process.output is not None:
+                kernel.process.output.write(text)
+            elif text.strip():
+                world.note(f"{kernel.process} prints: {text.strip()}")
+            return len(text)
+
+    log.Log.write = write_log
+    sys.stdout = sys.stderr = Output()

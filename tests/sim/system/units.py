@@ -1,0 +1,151 @@
+"""systemd, as the shipped units use it: readiness, restarts, the watchdog and the store of descriptors."""
+
+from __future__ import annotations
+
+import math
+import shutil
+import signal
+from collections.abc import Callable
+
+from tests.sim.system.kernel import module_state, sockets
+from tests.sim.system.kernel.event_loop import send_signal
+from tests.sim.system.kernel.install import WATCHDOG_S
+from tests.sim.system.kernel.scheduler import Machine, Process, kernel, sleep
+
+RESTART_S = 2.0
+STOP_TIMEOUT_S = 30.0
+#: The agent's `ExecStopPost=` closes stored sockets if no agent is ready after this time.
+STORE_LIMIT_S = 20.0
+#: The time that Python takes to import the product.
+IMPORT_S = (0.2, 0.8)
+EXIT_DAMAGED = 78
+
+
+def spawn(machine: Machine, name: str, main: Callable[[], int], passed: dict | None = None) -> Process:
+    """Start a program of the product. `passed` has the sockets that it gets from systemd, by name."""
+    process = Process(machine, f"{machine.name}/{name}")
+    fds = {label: sockets.open_descriptor(endpoint, process) for label, endpoint in (passed or {}).items()}
+    process.module_state = module_state.fresh(PASSED_FDS=fds, IS_AWAITED=bool(fds))
+    process.cleanups.append(lambda: sockets.close_all(process))
+    proc = machine.disk.root / "proc" / str(process.pid)
+    proc.mkdir()
+    (proc / "cmdline").write_text(f"rostra\0{name}\0")
+    (proc / "maps").touch()
+    (proc / "limits").write_text("Max open files 65536 65536 files\n")
+    process.cleanups.append(lambda: shutil.rmtree(proc))
+
+    def run() -> None:
+        sleep(kernel.rng.uniform(*IMPORT_S))
+        status = 1
+        try:
+            status = main()
+        except SystemExit as e:
+            status = int(e.code or 0)
+        except Exception:
+            kernel.after(0, process.end, status)
+            raise
+        process.end(status)
+
+    process.start_thread(run)
+    return process
+
+
+class Unit:
+    """One service. `report(unit, text)` is told of each exit and each timeout."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        name: str,
+        main: Callable[[], int],
+        report: Callable[[Unit, str], None],
+        *,
+        restarts_always: bool,
+    ) -> None:
+        self.machine = machine
+        self.name = name
+        self.process: Process | None = None
+        self.is_ready = False
+        self._main = main
+        self._report = report
+        self._restarts_always = restarts_always
+        self._restart_s: float | None = None  # set while an operator restarts it
+        self._stored: dict[str, sockets.Endpoint] = {}
+        self._watchdog_s = float(WATCHDOG_S)
+        self._watchdog_at = math.inf
+
+    def __repr__(self) -> str:
+        return f"{self.machine}/{self.name}"
+
+    @property
+    def is_working(self) -> bool:
+        return self.is_ready and not self.process.freezes
+
+    def start(self) -> None:
+        if self.process is not None or not self.machine.is_on:
+            return
+        self.process = spawn(self.machine, self.name, self._main, self._stored)
+        self.process.on_exit = self._on_exit
+        self.process.on_notify = self._on_notify
+        self._watchdog_s = float(WATCHDOG_S)
+        self._watchdog_at = math.inf
+        self._check_watchdog(self.process)
+
+    def signal(self, number: int) -> None:
+        if self.process is not None:
+            send_signal(self.process, number)
+
+    def restart(self, number: int, pause_s: float = 0.0) -> None:
+        """Stop the unit with this signal, and start it again after the pause."""
+        if (process := self.process) is not None:
+            self._restart_s = pause_s
+            kernel.after(STOP_TIMEOUT_S, process.end, -signal.SIGKILL)
+            self.signal(number)
+
+    def _on_exit(self, status: int) -> None:
+        restart_s = self._restart_s
+        self.process = None
+        self.is_ready = False
+        self._restart_s = None
+        if restart_s is None and status != EXIT_DAMAGED and (status or self._restarts_always):
+            restart_s = RESTART_S
+        if restart_s is None or restart_s > RESTART_S or not self.machine.is_on:
+            self._empty_store()
+        if self.machine.is_on:
+            self._report(self, f"exits with status {status}")
+            if restart_s is not None:
+                kernel.after(restart_s, self.start)
+                kernel.after(STORE_LIMIT_S, self._limit_store, dict(self._stored))
+
+    def _on_notify(self, message: str, passed: list[sockets.Endpoint]) -> None:
+        fields = dict(line.split("=", 1) for line in message.splitlines())
+        if "READY" in fields or "STOPPING" in fields:
+            self.is_ready = "READY" in fields
+        if "WATCHDOG_USEC" in fields:
+            self._watchdog_s = int(fields["WATCHDOG_USEC"]) / 1e6
+        if fields.keys() & {"READY", "WATCHDOG", "WATCHDOG_USEC"}:
+            self._watchdog_at = kernel.now + self._watchdog_s if self.is_ready else math.inf
+        if "FDNAME" in fields and (previous := self._stored.pop(fields["FDNAME"], None)):
+            previous.release()
+        if "FDSTORE" in fields:
+            self._stored[fields["FDNAME"]] = passed[0]
+            passed[0].references += 1
+
+    def _check_watchdog(self, process: Process) -> None:
+        if not process.is_alive:
+            return
+        if kernel.now >= self._watchdog_at:
+            self._report(self, "is ended by its watchdog")
+            process.end(-signal.SIGABRT)
+        else:
+            kernel.after(min(2.0, self._watchdog_at - kernel.now), self._check_watchdog, process)
+
+    def _limit_store(self, stored: dict[str, sockets.Endpoint]) -> None:
+        if stored.items() & self._stored.items():
+            self._empty_store()
+            if self.process is not None:
+                self.process.end(-signal.SIGKILL)
+
+    def _empty_store(self) -> None:
+        while self._stored:
+            self._stored.popitem()[1].release()

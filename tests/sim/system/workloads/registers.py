@@ -1,0 +1,89 @@
+"""Writes and reads of a few keys at every host, whose history must be linearizable."""
+
+from __future__ import annotations
+
+import base64
+import itertools
+import random
+
+from tests.sim.system.client import REFUSED, Client
+from tests.sim.system.hosts import Host
+from tests.sim.system.kernel.scheduler import kernel, sleep
+from tests.sim.system.world import PRIMARY, World
+from tests.torture import checker
+from tests.torture.history import DEFAULT, DONE, NEVER, NOT_DONE, PUT, READ, STALE, UNKNOWN, History, Op
+from tests.torture.promises import CURRENT_S, Promise
+
+KEYS = 2
+
+
+class Registers:
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._history = History()
+        self._values = itertools.count(1)
+
+    def use(self, host: Host, rng: random.Random, pause_s: float) -> None:
+        client = Client(host)
+        while True:
+            sleep(rng.expovariate(1 / pause_s))
+            key = f"register/{self._world.epoch}/{rng.randrange(KEYS)}"
+            if rng.random() < 0.4:
+                self.write(client, key)
+            self.read(client, key, rng.choice(("", "", "&consistent", "&stale")))
+
+    def write(self, client: Client, key: str) -> bool:
+        op = Op(PUT, key, _now_ns(), value=str(next(self._values)), client=client.host.name)
+        self._history.begin(op)
+        response = client.put(f"/v1/kv/{key}?dc={PRIMARY}", op.value.encode())
+        if response.is_true:
+            self._world.count("progress", "acknowledged writes")
+            self._history.end(op, DONE, _now_ns())
+        elif response.status in (REFUSED, 403, 429) or response.body == b"No cluster leader":
+            self._history.end(op, NOT_DONE, _now_ns())
+        return response.is_true
+
+    def read(self, client: Client, key: str, mode: str = "") -> bool:
+        world = self._world
+        began = kernel.now
+        op = Op(READ, key, _now_ns(), client=client.host.name)
+        response = client.get(f"/v1/kv/{key}?dc={PRIMARY}{mode}")
+        if response.status == 429:
+            world.count("log", "a request got 429")
+        if response.status not in (200, 404):
+            if world.is_spared(client.host, began - CURRENT_S):
+                excuse = world.excuse_by_setting(str(response))
+                detail = f"a read{mode} at {client.host} since {began:.1f} s got {response}"
+                world.violate(Promise.AVAILABLE.value, detail, excuse=excuse)
+            return False
+        is_offline = response.headers.get("x-consul-knownleader") == "false"
+        op.mode = STALE if mode == "&stale" or is_offline else DEFAULT
+        op.value = base64.b64decode(response.json[0]["Value"]).decode() if response.status == 200 else None
+        if key.startswith(f"register/{world.epoch}/") and world.epoch % 2 == 0:  # no restore has intervened
+            self._history.begin(op)
+            self._history.end(op, DONE, _now_ns())
+        return True
+
+    def read_all(self, client: Client) -> bool:
+        return all(self.read(client, f"register/{self._world.epoch}/{number}") for number in range(KEYS))
+
+    def judge(self) -> None:
+        for key, ops in self._history.keys.items():
+            seen = {op.value for op in ops if op.kind == READ}
+            # A write without a response that nobody has seen explains nothing, and would only widen the search.
+            relevant = [op for op in ops if op.outcome != UNKNOWN or op.value in seen]
+            if violation := checker.check(relevant):
+                near = [op for op in relevant if op.call <= violation.op.end and op.end != NEVER][-6:]
+                detail = f"{key}: {violation.reason}: {violation.op}\n" + "\n".join(map(str, near))
+                self._world.violate(Promise.DURABLE.value, detail)
+
+
+def write_large_values(host: Host, rng: random.Random) -> None:
+    client = Client(host)
+    while True:
+        sleep(rng.uniform(2, 8))
+        client.put(f"/v1/kv/large/{rng.randrange(3)}", rng.randbytes(8).ljust(rng.randrange(20_000, 250_000)))
+
+
+def _now_ns() -> int:
+    return int(kernel.now * 1e9)
