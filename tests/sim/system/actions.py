@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import random
 from contextlib import suppress
+from functools import partial
 
 from tests.sim.system.client import BROKEN, TIMED_OUT, Client
 from tests.sim.system.hosts import Host
@@ -14,7 +15,9 @@ from tests.support.generated import requests
 from tests.support.generated.requests import Generator, Request, Response, Unavailable
 
 #: The variables that name what the workloads depend on.
-LIVE = {"live_session", "live_key", "live_node", "snapshot"}
+LIVE = {"live_session", "live_key", "live_node"}
+#: What the actions of an incident can be aimed at: one of those variables, or an effect.
+AIMS = ("live_session", "live_session", "live_key", "live_node", "restores", "restores", "leaves", "elects")
 #: The variables that change within a burst of requests for one object.
 VARYING = {"new", "status", "action", "enable"}
 STREAM_S = 20.0
@@ -31,7 +34,9 @@ class Actions:
         rng = world.rng("routes")
         self._routes = requests.draw_routes(rng, rng.choice((3, 10, 30)), lambda name: not name.startswith("GET "))
         #: The routes that can be aimed at the workloads. Incidents use these.
-        self._aimed_routes = requests.draw_routes(rng, rng.choice((1, 2, 4)), _can_be_aimed)
+        self._aimed_routes = [rng.choice(_routes_aimed_at(aim)) for aim in rng.sample(AIMS, rng.randint(1, 3))]
+        if any(route.startswith("PUT /v1/snapshot") for route in (*self._routes, *self._aimed_routes)):
+            world.operator.start_thread(partial(self.read, world.primary[0], "GET /v1/snapshot", 30, rng))
 
     def act(self, number: int, focus: Host | None, rng: random.Random) -> None:
         """Send a write, or sometimes a burst of one route's writes."""
@@ -43,7 +48,7 @@ class Actions:
         for sent in range(count):
             began = kernel.now
             with suppress(Unavailable):
-                request, response = self._generator.perform(route, rng, scene)
+                request, response = self._generator.perform(route, rng, scene, LIVE if focus else ())
                 if not sent:
                     others = f", and {count - 1} more of its route" if count > 1 and not request.effect else ""
                     self._world.note(f"EVENT {number}: {request}: {response.status}{others}", at_s=began)
@@ -81,9 +86,8 @@ class Actions:
 
     def _scene(self, focus: Host | None) -> dict[str, list[str]]:
         world = self._world
-        is_aimed = focus is not None and world.holder is not None
-        _, session, key, site = world.holder if is_aimed else (None, "", "", "")
-        sessions = [session] if is_aimed else []
+        holds = [hold for hold in world.holds.values() if hold.host is focus] or list(world.holds.values())
+        holds = holds[-1:] if focus else []
         return {
             "host": [host.name for host in world.primary if host.excused_until < math.inf],
             "node": [host.name for host in world.primary],
@@ -92,10 +96,10 @@ class Actions:
             "client": [host.name for host in world.primary if not host.is_server],
             "secondary": [host.name for host in world.servers(SECONDARY)],
             "dc": [PRIMARY, SECONDARY] if world.plan.has_secondary else [],
-            "live_node": [focus.name] if is_aimed and focus.site == PRIMARY else [],
-            "live_session": sessions,
-            "live_key": [key] if is_aimed else [],
-            "live_site": [site] if is_aimed else [],
+            "live_node": [focus.name] if focus and focus.site == PRIMARY else [],
+            "live_session": [hold.session for hold in holds],
+            "live_key": [hold.key for hold in holds],
+            "live_site": [hold.site for hold in holds],
         }
 
     def _send(self, request: Request) -> Response:
@@ -122,7 +126,7 @@ class Actions:
         world = self._world
         if request.method == "GET":
             return
-        for name in LIVE & request.values.keys() - {"snapshot"}:
+        for name in LIVE & request.values.keys():
             world.touched_at[request.values[name]] = kernel.now
         if "live_node" in request.values:
             world.excuse(world.by_name[request.values["live_node"]], RESYNC_S)
@@ -151,11 +155,13 @@ class Actions:
             world.restored_at = kernel.now
 
 
-def _can_be_aimed(route: str) -> bool:
-    return not route.startswith("GET ") and any(
-        LIVE.intersection(requests.variables_of(example)) or example.headers.get("effect") in ("leaves", "elects")
-        for example in requests.examples()[route]
-    )
+def _routes_aimed_at(aim: str) -> list[str]:
+    return [
+        route
+        for route, examples in requests.examples().items()
+        for example in examples
+        if aim in (*requests.variables_of(example), example.headers.get("effect"))
+    ]
 
 
 def _severity(route: str) -> int:

@@ -48,13 +48,13 @@ def draw(seed: int, faults: Sequence[str]) -> Plan:
     """Return the plan of a seed. A kind that is repeated in `faults` is enabled more often."""
     rng = random.Random(seed)
     duration_s = rng.choice((60, 120, 120))
-    enabled = rng.sample(faults, rng.randint(1, 5))
+    enabled = rng.sample(faults, rng.randint(1, 4))
     kinds = [SETTING] * rng.choice((0, 4, 12, 30)) + [READER] * rng.choice((0, 2, 5, 8))
     kinds += [name for name in OPTIONAL if rng.random() < 0.4]
     events = [Event(kind, rng.getrandbits(32)) for kind in kinds]
     timed = []
-    action_share = rng.choice((0.0, 0.25, 0.5))
-    for incident in range(duration_s // rng.choice((15, 30))):
+    action_share = rng.choice((0.0, 0.3, 0.3, 0.5))
+    for incident in range(duration_s // rng.choice((12, 24))):
         at_s = rng.uniform(0, duration_s - 15)
         for _ in range(rng.randint(1, 5)):
             kind = ACTION if rng.random() < action_share else rng.choice(enabled)

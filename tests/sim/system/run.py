@@ -23,7 +23,7 @@ from tests.sim.system.kernel.scheduler import kernel, sleep
 from tests.sim.system.plan import Event, Plan
 from tests.sim.system.recovery import Recovery
 from tests.sim.system.workloads import changes
-from tests.sim.system.workloads.locks import Lock
+from tests.sim.system.workloads.locks import TTL_S, Lock
 from tests.sim.system.workloads.registers import Registers, write_large_values
 from tests.sim.system.workloads.services import Service, look_up_services
 from tests.sim.system.world import PRIMARY, PROGRESS, SECONDARY, Record, World
@@ -34,8 +34,6 @@ from tests.torture.promises import RECOVERED_S, Promise
 DRIFT_MAX = 0.001
 #: How long the last faults may go on after the last event has begun.
 LAST_FAULTS_S = 30.0
-#: The longest `session_failure_timeout` that is drawn adds this much to the end of a session, and again to its lock.
-RAISED_TIMEOUT_S = 50.0
 
 
 def run(plan: Plan, directory: Path, trace: Callable[[str], None] | None) -> Record:
@@ -94,8 +92,11 @@ class Run:
 
     def _judge_recovery(self) -> None:
         world = self._world
-        is_raised = any("session_failure_timeout" in host.settings for host in world.hosts)
-        within_s = 0 if world.reshaped_by else RECOVERED_S + 2 * RAISED_TIMEOUT_S * is_raised
+        # A dead holder's session lasts for twice its TTL, and its failure timeout also extends the closed time.
+        raised_s = (
+            world.longest_s("session_ttl_min", TTL_S) - TTL_S + world.longest_s("session_failure_timeout", 10) - 10
+        )
+        within_s = 0 if world.reshaped_by else RECOVERED_S + 2 * raised_s
         if problem := self._recovery.wait(within_s, asks_doctor=True):
             excuse = "an operator has reshaped the cluster" if world.reshaped_by else ""
             world.violate(Promise.RECOVERS.value, problem, excuse=excuse)
@@ -115,7 +116,10 @@ class Run:
                 partial(watched_key.watch, host),
                 *(partial(change.probe, host, world.rng(change.name, host)) for change in all_changes),
             ]
-        self._contend(self._lock, world.rng("contenders").sample(world.primary, 3))
+        rng = world.rng("contenders")
+        self._contend(self._lock, rng.sample(world.primary, 3))
+        for prefix in ("job", "cron"):  # a lost lock stays closed for a time, and the next incident needs a holder
+            self._contend(Lock(world, prefix, PRIMARY), rng.sample(world.primary, 2))
 
     def _contend(self, lock: Lock, hosts: list[Host]) -> None:
         for host in hosts:
@@ -181,7 +185,7 @@ class Run:
             self._actions.act(event.number, focus, rng)
         else:
             leader = world.leaders.get(focus.site)
-            host = rng.choice((focus, focus, focus, world.server_of(focus), world.server_of(focus), leader, None))
+            host = rng.choice((*[focus] * 5, *[world.server_of(focus)] * 3, leader, None))
             world.count("fault", event.kind)
             FAULTS[event.kind](Fault(world, event.number, host or rng.choice(world.hosts), rng))
         self._events_in_progress -= 1
@@ -191,7 +195,7 @@ class Run:
         world = self._world
         if incident not in self._focuses:
             rng = world.rng("focus", incident)
-            holder = world.holder and world.holder[0]
+            holder = rng.choice(list(world.holds.values())).host
             focus = rng.choice((holder, holder, holder, world.leaders.get(PRIMARY), None))
             self._focuses[incident] = focus or rng.choice(world.hosts)
         return self._focuses[incident]

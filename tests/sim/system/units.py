@@ -111,11 +111,10 @@ class Unit:
             restart_s = RESTART_S
         if restart_s is None or restart_s > RESTART_S or not self.machine.is_on:
             self._empty_store()
-        if self.machine.is_on:
-            self._report(self, f"exits with status {status}")
-            if restart_s is not None:
-                kernel.after(restart_s, self.start)
-                kernel.after(STORE_LIMIT_S, self._limit_store, dict(self._stored))
+        self._report(self, f"exits with status {status}")
+        if self.machine.is_on and restart_s is not None:
+            kernel.after(restart_s, self.start)
+            kernel.after(STORE_LIMIT_S, self._limit_store, dict(self._stored))
 
     def _on_notify(self, message: str, passed: list[sockets.Endpoint]) -> None:
         fields = dict(line.split("=", 1) for line in message.splitlines())

@@ -42,6 +42,14 @@ class Violation:
 
 
 @dataclass
+class Hold:
+    host: Host
+    session: str
+    key: str
+    site: str
+
+
+@dataclass
 class Record:
     """All that leaves the process of a run."""
 
@@ -74,6 +82,7 @@ class World:
         #: What the product's log says about the servers.
         self.leaders: dict[str, Host] = {}
         self.removed_servers: set[str] = set()
+        self._have_connected: set[Host] = set()
         #: By the name of a session or a key: when an operator's action last named it.
         self.touched_at: dict[str, float] = {}
         #: It is odd while a restore may be in progress. Only what happened within one even epoch can be judged.
@@ -81,8 +90,8 @@ class World:
         self.restored_at = -math.inf
         #: Why nothing that needs a working cluster is judged from now on, or "".
         self.reshaped_by = ""
-        #: The host, the session, the key and the site of the latest program that started under a lock.
-        self.holder: tuple[Host, str, str, str] | None = None
+        #: By key: the latest hold of each lock.
+        self.holds: dict[str, Hold] = {}
         #: The latest time at which the last event ends, and whether it has ended.
         self.calm_at = math.inf
         self.is_calm = False
@@ -94,6 +103,10 @@ class World:
 
     def servers(self, site: str = PRIMARY) -> list[Host]:
         return [host for host in self.hosts if host.is_server and host.site == site]
+
+    def longest_s(self, key: str, default_s: float) -> float:
+        """Return the longest value that any host has for a duration."""
+        return max(default_s, *(float(host.settings.get(key, "0s").removesuffix("s")) for host in self.hosts))
 
     def rng(self, *names: object) -> random.Random:
         """Return a random source of its own, so that removing an event changes no other choice."""
@@ -177,6 +190,9 @@ class World:
     def _is_well(self, host: Host) -> bool:
         if not host.agent.is_working or not _is_sound(host) or kernel.now < host.excused_until:
             return False
+        # A known bug: a server's agent learns of the other servers only from its own, and does not store them.
+        if host.is_server and host not in self._have_connected and not self.is_healthy_server(host):
+            return False
         return self._reaches_majority(host, host.site) and (host.site == PRIMARY or self._reaches_all_primary(host))
 
     def _reaches_all_primary(self, host: Host) -> bool:
@@ -205,8 +221,12 @@ class World:
         name = (re.search(r"(?:name|server|node)=(\w+)", values) or ["", ""])[1]
         if event == "leadership" and "mine=True" in values:
             self.leaders[host.site] = host
-        elif re.match("(autopilot )?removed a (dead )?server from the cluster", event):
+        elif event == "connected to a server":
+            self._have_connected.add(host)
+        elif event.startswith("autopilot removed a dead server"):
             self.removed_servers.add(name)
+        elif event == "removed a server from the cluster":
+            self.reshaped_by = "an operator has removed a server"
         elif event == "promoted a server to voter":
             self.removed_servers.discard(name)
         elif event.startswith("left the cluster") and host.is_server:
@@ -217,6 +237,7 @@ class World:
         self.note(f"{unit} {text}")
         if unit.name == "agent":
             self.excuse(unit.machine)
+            self._have_connected.discard(unit.machine)
 
     def _base_settings(self, host: Host) -> dict[str, object]:
         servers = self.servers(host.site)

@@ -11,7 +11,7 @@ import json
 import random
 import re
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -163,15 +163,18 @@ class Generator:
         self._send = send
         self._kept: dict[str, list[Any]] = defaultdict(list)
 
-    def perform(self, route: str, rng: random.Random, scene: Mapping[str, Sequence[str]]) -> tuple[Request, Response]:
-        """Send one request of a route. `scene` has the values of the variables that describe the cluster.
+    def perform(
+        self, route: str, rng: random.Random, scene: Mapping[str, Sequence[str]], aim: Collection[str] = ()
+    ) -> tuple[Request, Response]:
+        """Send one request of a route. Raises Unavailable.
 
-        Raises Unavailable.
+        `scene` has the values of the variables that describe the cluster. Examples with a variable of `aim` come first.
         """
         usable = [one for one in examples()[route] if all(scene.get(name, True) for name in variables_of(one))]
         if not usable:
             raise Unavailable(route)
-        return self._perform(route, self._varied(route, rng.choice(usable), rng, scene), rng, scene, {})
+        aimed = [one for one in usable if any(name in aim for name in variables_of(one))]
+        return self._perform(route, self._varied(route, rng.choice(aimed or usable), rng, scene), rng, scene, {})
 
     def _varied(self, route: str, example: Scripted, rng: random.Random, scene: Mapping[str, Any]) -> Scripted:
         """Sometimes add a parameter that the route declares to a read."""

@@ -14,12 +14,13 @@ from functools import partial
 from tests.sim.system.client import TIMED_OUT, Client
 from tests.sim.system.hosts import Host
 from tests.sim.system.kernel.scheduler import kernel, sleep
-from tests.sim.system.world import World
+from tests.sim.system.world import Hold, World
 from tests.support.generated.requests import Response
 from tests.torture.promises import Promise
 
 LOCK_FLAGS = 0x2DDCCBC058A50C18
 SEMAPHORE_FLAGS = 0xE0F69A2BAA414DE0
+TTL_S = 15
 MONITOR_RETRIES = 3
 #: The time between SIGTERM and SIGKILL, all of which the simulated program uses.
 STOP_S = 5.0
@@ -60,7 +61,7 @@ class Lock:
         client = Client(host)
         while True:
             sleep(rng.uniform(0.5, 1.5))
-            ttl_s = max(15, _seconds(host.settings.get("session_ttl_min", "0s")))
+            ttl_s = self._world.longest_s("session_ttl_min", TTL_S)
             options = {"TTL": f"{ttl_s}s", "Behavior": "release" if self._limit == 1 else "delete"}
             if host.site != self._site:
                 options["Node"] = self._world.servers(self._site)[0].name
@@ -72,7 +73,7 @@ class Lock:
             self._renewed.add(session)
             kernel.process.start_thread(partial(self._renew, Client(host), session, ttl_s))
             if self._acquire(client, session):
-                self._run_program(client, session, created_at, rng.choice((2, 20, 200)))
+                self._run_program(client, session, created_at, rng.choice((2, 20, 200, 200)))
                 self._release(client, session)
             self._renewed.discard(session)
             client.put(f"/v1/session/destroy/{session}?dc={self._site}")
@@ -145,7 +146,7 @@ class Lock:
         world.count("progress", "programs under a lock")
         world.note(f"{host} starts its program under {self._prefix}")
         if self._limit == 1:
-            world.holder = host, session, self.key, self._site
+            world.holds[self.key] = Hold(host, session, self.key, self._site)
         if len(others) >= self._limit:
             world.operator.start_thread(lambda: self._judge_overlap(program, others))
         if loss := self._monitor(client, session, kernel.now + for_s):
@@ -230,7 +231,3 @@ class Lock:
                 last = response.json["LastHold"]
                 return last["Reason"] if last and last["Session"] == program.session else ""
         return ""
-
-
-def _seconds(duration: str) -> float:
-    return float(duration.removesuffix("s"))
