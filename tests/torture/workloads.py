@@ -156,7 +156,7 @@ class Workloads:
 
     def _repeat_generated(self, send_next: Callable[[], str]) -> None:
         while not self._ending.wait(GENERATED_PAUSE_S):
-            self.outcomes["generated requests", send_next()] += 1
+            self.outcomes["generated", send_next()] += 1
 
     def _wait_for(self, place: Place, change: Change, description: str, acknowledged: float) -> bool:
         """Return whether the change applied in time."""
