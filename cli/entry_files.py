@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Flag
-from rostra.cli.entry_directories import NO_YAML, files_in, is_yaml
+from rostra.cli.entry_directories import NO_YAML, files_in, is_yaml, unreadable_entries
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import joined, note
 from rostra.mesh.entries import EntryKey, decode, key_of, title
 from rostra.mesh.fields import ERRORS_MAX, Cursor, Decoder, Json, Path, dotted, folded
+from rostra.mesh.graph import contradictions_among
 from rostra.mesh.kinds.intentions import SOURCE
 from rostra.runtime.parsing.hcl import Document, SyntaxProblem, parse_hcl
 from rostra.runtime.parsing.inputs import InputError, read_text
@@ -28,8 +29,8 @@ OWNERSHIP = (
     Flag("prune", "Delete this owner's entries that are no longer in the files.", "switch"),
     Flag(
         "force",
-        "Take over entries of another owner. With -prune, delete even if the directory is empty or an entry"
-        " file was skipped.",
+        "Take over entries of another owner. With -prune, delete even if the directory is empty or an entry is"
+        " defined in a format that Rostra cannot read.",
         "switch",
     ),
 )
@@ -60,16 +61,23 @@ class Written(NamedTuple):
         return place
 
 
+class Skipped(NamedTuple):
+    """A file that looks like an entry and is not read. `defines` is empty unless its format is unreadable."""
+
+    message: str
+    defines: set[EntryKey]
+
+
 class Files(NamedTuple):
     """The result of reading configuration entries from files.
 
     `written` has the valid entries. `faults` has a (location, message) pair for each error. `skipped` has
-    a message for each other file of the directories that looks like an entry.
+    the other files of the directories that look like entries.
     """
 
     written: dict[EntryKey, Written]
     faults: list[tuple[str, str]]
-    skipped: dict[str, str]
+    skipped: dict[str, Skipped]
 
     @property
     def entries(self) -> dict[EntryKey, Json]:
@@ -80,7 +88,7 @@ class Files(NamedTuple):
 
 
 def read_files(
-    names: Sequence[str], stored: Callable[[Json], Json | None] = lambda _: None, *, warns_of_skipped: bool = True
+    names: Sequence[str], stored: Callable[[Json], Json | None] = lambda _: None, *, warns_of_unreadable: bool = True
 ) -> Files:
     """Read one HCL or JSON entry from each file. Directories are searched recursively, and `-` is stdin.
 
@@ -92,8 +100,9 @@ def read_files(
         raise UsageError("give the files that hold the entries, or their directory")
     read, skipped = _files(names)
     found = Files({}, [], skipped)
-    for name, message in skipped.items() if warns_of_skipped else ():
-        note(f"Warning: {name} {message}")
+    for name, skipped_file in skipped.items():
+        if warns_of_unreadable or not skipped_file.defines:
+            note(f"Warning: {name} {skipped_file.message}")
     for name in read:
         try:
             document = parse_hcl(read_text(name, _FILE_CHARS_MAX), name)
@@ -162,13 +171,11 @@ def owner_of(entry: Json) -> str:
     return str(entry.get("Meta", {}).get(OWNER, ""))
 
 
-def applied(
-    call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Json], skipped: Collection[str] = ()
-) -> dict[EntryKey, Json]:
+def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Json]) -> dict[EntryKey, Json]:
     """Return the configuration entries that would exist after `config apply`.
 
     `wanted` has the entries from the files, and `present` has those in the cluster. The flags -owner, -prune and -force
-    are taken into account. Only -force deletes an entry while there are `skipped` files, which may define it.
+    are taken into account.
     """
     is_directory = len(call.args) == 1 and os.path.isdir(call.args[0])
     owner = call["owner"] or (os.path.basename(os.path.abspath(call.args[0])) if is_directory else "")
@@ -176,21 +183,15 @@ def applied(
         raise UsageError("-prune needs an owner whose entries it may delete: give -owner, or a single directory")
     if not call["force"]:
         if not wanted:
-            raise Failed(
-                f"{', '.join(call.args)}: no file ends in .hcl or .json; to delete all of this owner's entries,"
-                " use -prune -force"
-            )
+            if call["prune"] and owner in map(owner_of, present.values()):
+                raise Failed(f"{no_entries(call)}; to delete all of this owner's entries, use -prune -force")
+            note(f"Warning: {no_entries(call)}")
         for entry in (present[key] for key in wanted if owner and key in present):
             if owner_of(entry) not in ("", owner):
                 raise Failed(
                     f'{title(entry)} belongs to "{owner_of(entry)}": give that as -owner, or take it over with -force'
                 )
     after = {key: entry for key, entry in present.items() if not call["prune"] or owner_of(entry) != owner}
-    if skipped and not call["force"] and (deleted := present.keys() - after.keys() - wanted.keys()):
-        raise Failed(
-            f"Nothing was changed: -prune would delete {', '.join(sorted(map('/'.join, deleted)))}, which a skipped"
-            f" file may define ({', '.join(skipped)}). Correct or remove that file, or add -force"
-        )
     for key, entry in wanted.items():
         entry_owner = owner or owner_of(present.get(key, {}))
         after[key] = (
@@ -206,13 +207,37 @@ def applied(
     return after
 
 
-def _files(names: Sequence[str]) -> tuple[list[str], dict[str, str]]:
-    """Return the files to read, and a message for each skipped file that looks like an entry."""
+def no_entries(call: Call) -> str:
+    return f"{', '.join(call.args)}: no file ends in .hcl or .json"
+
+
+def spare_skipped(skipped: Mapping[str, Skipped], present: dict[EntryKey, Json], after: dict[EntryKey, Json]) -> str:
+    """Put the pruned entries that skipped files define back into `after`. Return a message about them, or ""."""
+    pruned = {key: entry for key, entry in present.items() if key not in after}
+    files = {
+        (kind, name): file
+        for file, one in skipped.items()
+        for kind, name in pruned
+        if one.defines & {(kind, name.lower()), (kind, "")}
+    }
+    after |= {key: pruned[key] for key in files}
+    if not files:
+        return ""
+    spared = ", ".join(f"{'/'.join(key)} ({file})" for key, file in sorted(files.items()))
+    message = f"-prune does not delete what a file in an unreadable format defines: {spared}"
+    if len(files) < len(pruned) and contradictions_among(after):  # the servers would refuse the other changes too
+        after |= pruned
+        message += ". It deletes no other entry either, because these need some of them"
+    return f"{message}. Convert or remove the file, or add -force"
+
+
+def _files(names: Sequence[str]) -> tuple[list[str], dict[str, Skipped]]:
+    """Return the files to read, and the skipped files that look like entries."""
     listed = [one for name in names for one in (files_in(name) if os.path.isdir(name) else [(name, "")])]
     read = dict.fromkeys(name for name, remedy in listed if not remedy)
     paths = set(map(os.path.abspath, read))
     skipped = {
-        name: f"looks like an entry, but was skipped. {remedy}"
+        name: Skipped(f"looks like an entry, but was skipped. {remedy}", unreadable_entries(name, remedy))
         for name, remedy in listed
         if os.path.abspath(name) not in paths
     }

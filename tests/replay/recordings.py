@@ -25,7 +25,8 @@ RECORDED = [version for version, level in LEVELS.items() if level >= 3]
 INTERFACE = "interface"
 ALL_SCENARIOS = [INTERFACE, *sorted(path.name for path in SCENARIOS.iterdir())]
 #: The feature levels of the scenarios that not every release can play.
-_SINCE = {"sites": 5, "unapplied": 5, "history": 6, "released": 7} | {f"level-{n}": n for n in range(7, LEVEL + 1)}
+_SINCE = {"sites": 5, "unapplied": 5, "history": 6, "released": 7, "scripts": 8}
+_SINCE |= {f"level-{n}": n for n in range(7, LEVEL + 1)}
 TRANSCRIPTS = REPO / "build/replay"
 
 

@@ -11,7 +11,7 @@ from rostra.acl.intention import qualified
 from rostra.cli.api import HttpReply, Query, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared import versions
-from rostra.cli.entry_files import OWNERSHIP, applied, in_cluster, read_cluster, read_files
+from rostra.cli.entry_files import OWNERSHIP, applied, in_cluster, no_entries, read_cluster, read_files, spare_skipped
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.intention_owners import warn_of_marked_sources
 from rostra.cli.output import as_json, columns, diff_line, joined, note, say
@@ -71,10 +71,9 @@ def _validate(call: Call) -> None:
     files = read_files(call.args)
     entries = files.entries
     if not entries:
-        problem = f"{', '.join(call.args)}: no file ends in .hcl or .json"
-        if files.skipped:
-            raise Failed(problem)
-        note(f"Warning: {problem}")
+        if any(one.defines for one in files.skipped.values()):
+            raise Failed(no_entries(call))
+        note(f"Warning: {no_entries(call)}")
     for written in files.written.values():
         for warning in entry_warnings(written.entry, entries.get):
             note(f"Warning: {written.where(warning.path)}: {warning}")
@@ -84,13 +83,18 @@ def _validate(call: Call) -> None:
 
 
 def _diff(call: Call) -> int:
-    return DIFFERS if _changes(call)["CAS"] else 0
+    changes, spared = _changes(call)
+    if spared:
+        raise Failed(spared)
+    return DIFFERS if changes["CAS"] else 0
 
 
 def _apply(call: Call) -> None:
-    changes = _changes(call)
+    changes, spared = _changes(call)
     if changes["CAS"]:
         apply_changes(call, changes)
+    if spared:
+        raise Failed(spared)
 
 
 def apply_changes(call: Call, changes: Json) -> None:
@@ -113,13 +117,17 @@ def _send(call: Call, method: str, where: str, body: Json | None, query: Query |
     return answer
 
 
-def _changes(call: Call) -> Json:
-    """Print the diff between the files and the cluster, and return the request body that applies it."""
+def _changes(call: Call) -> tuple[Json, str]:
+    """Print the diff between the files and the cluster.
+
+    Return the request body that applies it, and a message if `-prune` cannot delete all that it should.
+    """
     files = read_files(call.args, in_cluster(call))
     wanted = files.entries
     with failing("Error reading the entries of the cluster"):
         present, indexes = read_cluster(call.client, KINDS if call["prune"] else {kind for kind, _ in wanted})
-    after = applied(call, wanted, present, files.skipped)
+    after = applied(call, wanted, present)
+    spared = "" if call["force"] else spare_skipped(files.skipped, present, after)
     diffs: list[Json] = []
     changes: Json = {"Write": [], "Delete": [], "CAS": {}}
     for key in sorted(present.keys() | after.keys()):
@@ -146,7 +154,7 @@ def _changes(call: Call) -> Json:
     changed = [(diff["Kind"], diff["Name"]) for diff in diffs if diff["Kind"] == INTENTIONS]
     with failing("Error reading the owners of intentions"):
         warn_of_marked_sources(call.client, {key[1]: after.get(key) for key in changed})
-    return changes
+    return changes, spared
 
 
 def _ended_denies(old: Json, new: Json | None) -> Iterator[str]:

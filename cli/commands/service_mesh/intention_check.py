@@ -12,7 +12,16 @@ from rostra.cli import findings
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared import host_denies
-from rostra.cli.entry_files import OWNERSHIP, applied, decoded, in_cluster, read_cluster, read_files, read_snapshot
+from rostra.cli.entry_files import (
+    OWNERSHIP,
+    applied,
+    decoded,
+    in_cluster,
+    no_entries,
+    read_cluster,
+    read_files,
+    read_snapshot,
+)
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import Finding, report
 from rostra.cli.jwt_check import Judgement, judge
@@ -144,16 +153,16 @@ def default_allows(client: Client) -> bool:
 
 
 def _lint(call: Call) -> int:
-    files = read_files(call.args, warns_of_skipped=False)
+    files = read_files(call.args, warns_of_unreadable=False)
     found = [Finding("invalid", what, where, "error") for where, what in files.faults]
     if not found and not files.written:
-        found.append(Finding("no-entries", "no file is named *.hcl or *.json", ", ".join(call.args), "error"))
+        note(f"Warning: {no_entries(call)}")
     if not found:  # an invalid entry is left out, which would cause false findings in others
         found += [Finding("contradiction", problem, level="error") for problem in contradictions_among(files.entries)]
         default_allow = call["default"] == "allow" if call["default"] else None
         for entry, remark in remarks_among(files.entries, default_allow):
             found.append(Finding(remark.rule, str(remark), files.written[key_of(entry)].where(remark.path)))
-    found += [Finding("skipped-file", message, name, "error") for name, message in files.skipped.items()]
+    found += [Finding("skipped-file", one.message, name, "error") for name, one in files.skipped.items() if one.defines]
     return report(found, call["format"], "rostra intention lint", f"No findings in {len(files.written)} entries")
 
 

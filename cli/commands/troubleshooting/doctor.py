@@ -21,6 +21,7 @@ from rostra.cli.commands.shared.local_agent import CONFIG_DIR, is_address_of, lo
 from rostra.cli.commands.shared.refusing_sidecars import refusals_in
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
+from rostra.cli.output import note
 from rostra.runtime.clients.client_settings import address_from
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ ANSWER_S = 2.0
 TRAFFIC_SHOWN_MAX = 10
 FAILED = 1
 CANNOT_RUN = 2
+IGNORE_VARIABLE = "ROSTRA_DOCTOR_IGNORE"
 _CONFIG = (".json", ".hcl")
 
 
@@ -51,6 +53,10 @@ def _examined(call: Call) -> int:
 
     if unknown := set(call["ignore"]) - {test.name for test in TESTS}:
         raise Failed(f"-ignore: there is no test {min(unknown)!r}; the report shows the names of all tests")
+    from_environment = os.environ.get(IGNORE_VARIABLE, "").replace(",", " ").split()
+    for name in sorted(set(from_environment) - {test.name for test in TESTS}):  # a later release may have it
+        note(f"Warning: {IGNORE_VARIABLE}: there is no test {name!r}; the report shows the names of all tests")
+    ignored = _ignored([*call["ignore"], *from_environment])
     given = [*call["config-dir"], *call["config-file"]]
     _check_access(given or [CONFIG_DIR])
     if not given and os.path.isdir(CONFIG_DIR) and any(one.endswith(_CONFIG) for one in os.listdir(CONFIG_DIR)):
@@ -68,7 +74,7 @@ def _examined(call: Call) -> int:
             return Failed(e.message, CANNOT_RUN)
 
     findings = examine(gather(config, given, problems, https_problem, ask_agent))
-    results = [_result(one, is_ignored=one.name in _ignored(call["ignore"])) for one in findings]
+    results = [_result(one, is_ignored=one.name in ignored) for one in findings]
     shown = {
         "Node": config.node_name if config is not None else "",
         **diagnosis.verdict(results),
@@ -461,7 +467,12 @@ COMMANDS = {
         (
             Flag("config-dir", f"Configuration directory of the agent. Default: {CONFIG_DIR}. Repeatable.", "texts"),
             Flag("config-file", "Configuration file of the agent. Repeatable.", "texts"),
-            Flag("ignore", "A test whose result must not affect the verdict and exit status. Repeatable.", "texts"),
+            Flag(
+                "ignore",
+                "A test whose result must not affect the verdict and exit status. Repeatable."
+                f" {IGNORE_VARIABLE} adds tests, separated by commas.",
+                "texts",
+            ),
             FORMAT,
         ),
         http_flags="agent",

@@ -70,9 +70,17 @@ def test_list_prints_the_entries_as_json_on_request(rostra_cli: Any, agent: Any)
 KUBERNETES = "apiVersion: consul.hashicorp.com/v1alpha1\nkind: ServiceIntentions\nmetadata:\n  name: db\n"
 HCL = 'Kind = "service-defaults"\nName = "db"\n'
 YAML = "Kind: service-defaults\nName: db\n"
-SKIPPED = [
+UNREADABLE = [
     ("allow.yaml", KUBERNETES, "Kubernetes resources are not supported"),
     ("db.yml", YAML, "YAML"),
+    ("db.toml", HCL, "must end in .hcl or .json"),
+]
+SET_ASIDE = [
+    *((f"db.hcl.{suffix}", HCL, "must end in .hcl or .json") for suffix in ("example", "disabled", "j2")),
+    ("db.yaml.disabled", YAML, "must end in .hcl or .json"),
+    ("db.example.yaml", YAML, "YAML"),
+    (".db.yaml", YAML, "YAML"),
+    (".archive/db.yaml", YAML, "directory"),
     ("db.HCL", HCL, "in lower case"),
     ("db.hcl.txt", HCL, "must end in .hcl or .json"),
     ("db.json.j2", '{"Name": {{ name }}, "Kind": "service-defaults"}', "must end in .hcl or .json"),
@@ -116,10 +124,10 @@ def owned_entry(agent):
     agent.on("PUT", "/v1/config/apply", {"Applied": True, "Warnings": []})
 
 
-@pytest.mark.parametrize(("name", "text", "remedy"), SKIPPED)
+@pytest.mark.parametrize(("name", "text", "remedy"), UNREADABLE + SET_ASIDE)
 def test_skipped_file_that_looks_like_an_entry_is_named(rostra_cli, tmp_path, name, text, remedy):
     put(tmp_path, {name: text})
-    assert rostra_cli("config", "validate", str(tmp_path)).status == 1
+    assert rostra_cli("config", "validate", str(tmp_path)).status == ((name, text, remedy) in UNREADABLE)
     beside_an_entry = rostra_cli("config", "validate", files(tmp_path, all_http()))
     assert beside_an_entry.status == 0
     (warning,) = beside_an_entry.err.splitlines()
@@ -127,8 +135,8 @@ def test_skipped_file_that_looks_like_an_entry_is_named(rostra_cli, tmp_path, na
     assert remedy in warning
 
 
-@pytest.mark.parametrize(("name", "text", "remedy"), SKIPPED)
-def test_skipped_entry_is_a_lint_finding(rostra_cli, tmp_path, name, text, remedy):
+@pytest.mark.parametrize(("name", "text", "remedy"), UNREADABLE)
+def test_entry_in_an_unreadable_format_is_a_lint_finding(rostra_cli, tmp_path, name, text, remedy):
     put(tmp_path, {name: text})
     done = rostra_cli("intention", "lint", "-format=json", files(tmp_path, all_http()))
     assert done.status == 1
@@ -138,15 +146,59 @@ def test_skipped_entry_is_a_lint_finding(rostra_cli, tmp_path, name, text, remed
     assert remedy in finding["Message"]
 
 
-def test_skipped_entry_stops_a_prune_unless_it_is_forced(rostra_cli, agent, owned_entry, tmp_path):
-    put(tmp_path, {"db.yaml": YAML})
+@pytest.mark.parametrize(("name", "text", "remedy"), SET_ASIDE)
+def test_file_that_is_set_aside_only_gets_a_warning(rostra_cli, agent, owned_entry, tmp_path, name, text, remedy):
+    put(tmp_path, {name: text})
     directory = files(tmp_path, all_http())
-    done = rostra_cli("config", "apply", "-owner=p", "-prune", directory)
-    assert done.status == 1
-    assert "-prune would delete service-defaults/db" in done.err
-    assert {one.method for one in agent.asked} == {"GET"}
-    assert rostra_cli("config", "apply", "-owner=p", "-prune", "-force", directory).status == 0
+    for command in (("intention", "lint"), ("config", "apply", "-owner=p", "-prune")):
+        done = rostra_cli(*command, directory)
+        assert done.status == 0
+        assert remedy in done.err
     assert agent.asked[-1].json()["Delete"] == ["service-defaults/db"]
+
+
+RESOURCE = "apiVersion: consul.hashicorp.com/v1alpha1\nkind: ServiceDefaults\nmetadata:\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "defines_it"),
+    [
+        (YAML, True),
+        (YAML.replace("\n", "\r\n"), True),
+        ('{"Kind": "service-defaults", "Name": "db"}', True),
+        ("- Kind: mesh\n- Kind: service-defaults\n  Name: 'db' # the database\n", True),
+        (f"{KUBERNETES}---\n{RESOURCE}  labels:\n    app: x\n\n  name: db\n", True),
+        (RESOURCE[:-1] + " {name: db}\n", True),
+        ("kind: ServiceDefaults\n", True),
+        (KUBERNETES, False),
+        ("Kind: service-defaults\nName: web\nUpstreamConfig:\n  Overrides:\n  - Name: db\n", False),
+        (f"{RESOURCE}  name: web\n  labels:\n    app.kubernetes.io/name: db\nspec:\n  name: db\n", False),
+        (RESOURCE + "  name: {{ .Values.name }}\n", False),
+    ],
+)
+def test_prune_keeps_only_an_entry_that_yaml_defines(rostra_cli, agent, owned_entry, tmp_path, text, defines_it):
+    put(tmp_path, {"other.yaml": text})
+    command = ("config", "apply", "-owner=p", "-prune", files(tmp_path, intentions("db", web="deny")))
+    done = rostra_cli(*command)
+    assert done.status == defines_it
+    assert ("unreadable format defines: service-defaults/db" in done.err) == defines_it
+    assert agent.asked[-1].json()["Delete"] == ([] if defines_it else ["service-defaults/db"])
+    assert agent.asked[-1].json()["Write"][0]["Sources"][0]["Action"] == "deny"
+    assert rostra_cli(*command, "-force").status == 0
+    assert agent.asked[-1].json()["Delete"] == ["service-defaults/db"]
+
+
+@pytest.mark.parametrize(("kind", "deleted"), [("resolver", ["service-defaults/db"]), ("router", [])])
+def test_prune_deletes_other_entries_unless_a_kept_one_needs_them(
+    rostra_cli, agent, owned_entry, tmp_path, kind, deleted
+):
+    owned = {"Meta": {"rostra-owner": "p"}, "ModifyIndex": 7}
+    agent.on("GET", "/v1/config/service-defaults", [entry("service-defaults", "db", Protocol="http") | owned])
+    agent.on("GET", f"/v1/config/service-{kind}", [entry(f"service-{kind}", "db") | owned])
+    put(tmp_path, {"db.yaml": f"Kind: service-{kind}\nName: db\n"})
+    done = rostra_cli("config", "apply", "-owner=p", "-prune", files(tmp_path, intentions("db", web="deny")))
+    assert done.status == 1
+    assert agent.asked[-1].json()["Delete"] == deleted
 
 
 @pytest.mark.parametrize("flags", [["-owner=p"], ["-owner=other", "-prune"]])
@@ -174,10 +226,16 @@ def test_validate_warns_of_an_empty_directory(rostra_cli, tmp_path):
     assert done == (0, "Valid entries: 0\n", f"Warning: {tmp_path}: no file ends in .hcl or .json\n")
 
 
-def test_lint_of_an_empty_directory_fails(rostra_cli, tmp_path):
-    done = rostra_cli("intention", "lint", str(tmp_path))
-    assert done.status == 1
-    assert "no file is named *.hcl or *.json" in done.out
+@pytest.mark.parametrize("command", ["intention lint", "config apply", "config apply -prune"])
+def test_empty_directory_only_gets_a_warning(rostra_cli, agent, owned_entry, tmp_path, command):
+    done = rostra_cli(*command.split(), str(tmp_path))
+    assert done.status == 0
+    assert "no file ends in .hcl or .json" in done.err
+
+
+def test_empty_directory_prunes_nothing_without_force(rostra_cli, agent, owned_entry, tmp_path):
+    assert rostra_cli("config", "apply", "-owner=p", "-prune", str(tmp_path)).status == 1
+    assert {one.method for one in agent.asked} == {"GET"}
 
 
 def test_kubernetes_resource_is_refused_by_name(rostra_cli, tmp_path):
