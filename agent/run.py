@@ -36,7 +36,7 @@ from rostra.runtime.observability import log as logging
 from rostra.runtime.observability import log_queue
 from rostra.runtime.observability.escape import escape
 from rostra.runtime.observability.log_outputs import open_outputs
-from rostra.runtime.process import core_dumps, stored_sockets, systemd, tuning
+from rostra.runtime.process import core_dumps, signals, stored_sockets, systemd, tuning
 from rostra.runtime.process.reexec import reexec, resume
 from rostra.runtime.tls.identity import has_certificate, is_of_newer_ca
 from rostra.wire.errors import BadRequest, RostraError
@@ -49,6 +49,7 @@ log = logging.get("agent")
 
 #: Stops an agent that is about to be started again: `RestartKillSignal=` of its unit.
 RESTART_SIGNAL = signal.SIGUSR2
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, RESTART_SIGNAL)
 STOP_S = 1.6
 FDS_NEEDED = 4096
 FDS_LEAST = 64  # with fewer, the event loop cannot be created and the process aborts
@@ -211,8 +212,7 @@ def _join(config: Config) -> bool:
         is_member = not lapse and has_certificate(directory)
         if not is_member or replaces_cluster_ca(directory, token):
             try:
-                signals = signal.SIGINT, signal.SIGTERM, RESTART_SIGNAL
-                if not event_loop.run(join_unless_stopped(config, parsed, signals)):
+                if not event_loop.run(join_unless_stopped(config, parsed, STOP_SIGNALS)):
                     return False
             except RostraError as e:
                 if not is_member or is_of_newer_ca(directory, parsed.ca_pem):
@@ -259,13 +259,14 @@ async def _serve(
         stopped_by.add(number)
         stop.set()
 
-    for number in (signal.SIGINT, signal.SIGTERM, RESTART_SIGNAL):
+    for number in STOP_SIGNALS:
         loop.add_signal_handler(number, stop_by, number)
-    loop.add_signal_handler(signal.SIGHUP, hang_up.set)
+    signals.on(signal.SIGHUP, hang_up.set, loop)
     from rostra.agent.wiring.running import RunningAgent
 
     tuning.end_imports()
     running = RunningAgent(config, server_process, stop.set, read=read, hang_up=hang_up, given_tokens=given_tokens)
+    signals.on(signal.SIGUSR1, running.metrics_requested.set, loop)
     starting = asyncio.ensure_future(running.start())
     stopping = asyncio.ensure_future(stop.wait())
     try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import sys
 from collections.abc import Iterable
 from types import ModuleType
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from rostra.cli.output import OutputError, block, discard_output, flush, note, open_standard_files, progress, say
 from rostra.runtime.parsing.inputs import InputError
-from rostra.runtime.process import core_dumps
+from rostra.runtime.process import core_dumps, signals
 
 if TYPE_CHECKING:
     from rostra.cli.command import Command
@@ -125,6 +126,7 @@ NOT_AVAILABLE = {
 def main(argv: list[str] | None = None) -> int:
     """Run a command line (default: `sys.argv`) and return its exit status."""
     if argv is None:
+        _survive_signals(sys.argv[1:])
         open_standard_files()
         _insist_on_utf8()
         if len(sys.argv) > 1 and sys.argv[1] not in _KEEP_CORE_DUMPS:
@@ -150,10 +152,20 @@ def main(argv: list[str] | None = None) -> int:
         return _fail(f"rostra: {e}")
 
 
+def _survive_signals(words: list[str]) -> None:
+    """Make signals harmless before the command's modules are imported, which takes most of the time to start."""
+    is_agent = words[:1] == ["agent"]
+    if is_agent or words[:1] == ["server"] or words[:2] == ["connect", "proxies"]:
+        signals.survive(signal.SIGHUP, except_for=signal.SIGUSR2 if is_agent else 0)  # that one stops an agent
+    else:
+        signals.survive()
+
+
 def _insist_on_utf8() -> None:
     """Restart Python in UTF-8 mode if the locale has another encoding. Paths and names must always be UTF-8."""
     if sys.getfilesystemencoding() != "utf-8" and os.environ.get("PYTHONUTF8") != "1":
         os.environ["PYTHONUTF8"] = "1"
+        signals.ignore_until_restarted()
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
 
 

@@ -2,6 +2,10 @@
 
 import sys
 
-from rostra.connect_proxy.run import main
+from rostra.runtime.process import signals
+
+signals.survive()
+
+from rostra.connect_proxy.run import main  # noqa: E402 - signals must be harmless while this loads
 
 sys.exit(main())

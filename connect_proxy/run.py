@@ -32,7 +32,7 @@ from rostra.runtime.observability.escape import escape
 from rostra.runtime.observability.tracebacks import describe
 from rostra.runtime.parsing.flags import BOOLEANS, take_flags
 from rostra.runtime.parsing.inputs import InputError, read_secret
-from rostra.runtime.process import core_dumps, systemd, tuning
+from rostra.runtime.process import core_dumps, signals, systemd, tuning
 
 if TYPE_CHECKING:
     from rostra.connect_proxy.gateway.serve import Gateway
@@ -220,10 +220,11 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     proxy.loop.wake_on_signals()
     signal.signal(signal.SIGTERM, lambda _signal, _frame: proxy.stop())
-    signal.signal(signal.SIGUSR1, lambda _signal, _frame: proxy.share_ports())
-    signal.signal(signal.SIGUSR2, lambda _signal, _frame: proxy.retire())
     if options.lifeline_fd < 0:
         signal.signal(signal.SIGINT, lambda _signal, _frame: proxy.stop())
+    else:  # only a supervisor arranges a hot restart
+        signals.on(signal.SIGUSR1, proxy.share_ports)
+        signals.on(signal.SIGUSR2, proxy.retire)
     if options.admin_addr:
         try:
             log.info("admin listening", address=serve_admin(options.admin_addr, proxy.stats))
@@ -318,11 +319,11 @@ def _thread_died(log: Log, args: threading.ExceptHookArgs) -> None:
 
 
 def _die_with(fd: int) -> None:
-    """Exit when the parent closes `fd`, and ignore Ctrl-C, which the agent handles.
+    """Exit when the parent closes `fd`, and ignore Ctrl-C and SIGHUP, which the agent handles.
 
     `runtime.process.lifeline` does the same, but imports asyncio, which this program does not otherwise need.
     """
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signals.survive(signal.SIGINT, signal.SIGHUP)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     os.set_inheritable(fd, False)
     os.set_blocking(fd, True)

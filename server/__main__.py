@@ -3,9 +3,12 @@
 N is the file descriptor of the lifeline: a socket to the agent, whose closing makes the server stop.
 """
 
-from rostra.runtime.process import tuning
+import signal
+
+from rostra.runtime.process import signals, tuning
 
 if __name__ == "__main__":
+    signals.survive(signal.SIGHUP)
     tuning.begin_imports()
     from rostra.server.run import main_child
 

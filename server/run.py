@@ -29,7 +29,7 @@ from rostra.runtime.network import event_loop
 from rostra.runtime.observability import log as logging
 from rostra.runtime.observability import log_queue
 from rostra.runtime.observability.log_outputs import LogOutputs, open_outputs
-from rostra.runtime.process import core_dumps, systemd, tuning
+from rostra.runtime.process import core_dumps, signals, systemd, tuning
 from rostra.runtime.process.reexec import reexec
 from rostra.runtime.storage.data_directory import UnusableData
 from rostra.server.settings import ServerSettings
@@ -93,7 +93,7 @@ def run(
             stop.set()
 
         loop.add_signal_handler(signal.SIGTERM, stop_by_signal)
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the host's agent reloads the configuration and passes it on
+        signals.survive(signal.SIGHUP)  # the host's agent reloads the configuration and passes it on
         if watch is None:
             loop.add_signal_handler(signal.SIGINT, stop_by_signal)
         else:

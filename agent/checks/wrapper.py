@@ -21,7 +21,8 @@ def main(argv: list[str]) -> None:
     keep = int(argv[3])
     program = argv[4:]
     os.set_inheritable(lifeline, False)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1):  # those for the agent's whole process group
+        signal.signal(number, signal.SIG_IGN)
     out_read, out_write = os.pipe()
     try:
         script = os.posix_spawnp(
@@ -30,7 +31,7 @@ def main(argv: list[str]) -> None:
             os.environ,
             file_actions=[(os.POSIX_SPAWN_DUP2, out_write, 1), (os.POSIX_SPAWN_DUP2, out_write, 2)],
             setpgroup=0,
-            setsigdef=[signal.SIGINT, signal.SIGPIPE],
+            setsigdef=signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP},
         )
     except (OSError, ValueError) as error:  # ValueError: the program name is empty
         os.write(lifeline, _answer(-1, False, _not_started(program[0], error)))

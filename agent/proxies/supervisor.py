@@ -29,7 +29,7 @@ from rostra.runtime.network import event_loop
 from rostra.runtime.observability import log as _log
 from rostra.runtime.observability import log_queue
 from rostra.runtime.observability.escape import escape
-from rostra.runtime.process import core_dumps, systemd
+from rostra.runtime.process import core_dumps, signals, systemd
 from rostra.runtime.storage import damaged_files
 from rostra.runtime.storage.data_directory import DataDirectory, is_locked
 from rostra.wire.errors import BadRequest, RostraError
@@ -247,7 +247,7 @@ async def _serve(config: Config) -> None:
         processes.renew()
         systemd.ready()
 
-    loop.add_signal_handler(signal.SIGHUP, renew)
+    signals.on(signal.SIGHUP, renew, loop)
     async with Tasks("agent.proxies") as tasks:
         tasks.supervise("follow the agent", partial(_follow, Path(config.data_dir) / FILE, processes.follow))
         tasks.supervise("publish conditions", partial(publish_conditions, Path(config.data_dir)))

@@ -2,6 +2,7 @@
 
 gauges.py          the metrics of the agent and its server; `certificates.py` has certificate expiry
 proxy_metrics.py   collects the proxies' metrics; `envoy_names.py` renders them under Envoy's names
+metrics_dump.py    logs the metrics at SIGUSR1
 statsd.py          pushes metrics to statsd, statsite and DogStatsD
 loader.py          loads the modules below once a `telemetry` entry needs them
 exporter.py        runs what the entry `global` configures; `outbox.py` has its queues and HTTP client

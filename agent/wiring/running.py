@@ -29,6 +29,7 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.refusals import report_refusals
 from rostra.agent.registration.usage_report import UsageReport
 from rostra.agent.reload import Reload
+from rostra.agent.telemetry.metrics_dump import log_metrics_at_each
 from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.wiring.connection import Connection
 from rostra.agent.wiring.departure import Departure
@@ -74,6 +75,7 @@ class RunningAgent:
         """
         self._read = read
         self._hang_up = hang_up
+        self.metrics_requested = asyncio.Event()
         self._given_tokens = given_tokens
         self.lifetime = Lifetime(request_stop)
         self.node = OwnNode(config, server_process, self.lifetime)
@@ -196,6 +198,7 @@ class RunningAgent:
         if agent.offline is not None:
             self.lifetime.stop_steps.append(("last write of the offline state", agent.offline.stop))
         self._tasks.supervise("reload at SIGHUP", partial(reload.at_each, self._hang_up))
+        self._tasks.supervise("log metrics at SIGUSR1", partial(log_metrics_at_each, agent, self.metrics_requested))
         self._tasks.supervise("reload when files change", reload.when_files_change)
         self._tasks.supervise("push to statsd", partial(push_to_statsd, agent))
         self._tasks.supervise("tell systemd", systemd.run_watchdog)

@@ -33,7 +33,7 @@ from pathlib import Path
 from rostra.agent.xds import pinned
 from rostra.agent.xds.filters import executable_memory
 from rostra.agent.xds.runtime_flags import RESET_FLAGS, RUNTIME_FLAGS
-from rostra.runtime.process import core_dumps
+from rostra.runtime.process import core_dumps, signals
 
 #: The supported versions of Envoy, newest first.
 VERSIONS = ("1.40.2", "1.39.3", "1.38.3", "1.37.0", "1.36.4")
@@ -175,6 +175,7 @@ def become_envoy(directory: Path, memory_bytes: int, arguments: Sequence[str], l
     libc = ctypes.CDLL(None)
     libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     libc.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0)
+    signals.restore_for_exec()
     os.execve(program, ["envoy", *arguments], {})  # noqa: S606 - without our environment, which may have tokens
 
 

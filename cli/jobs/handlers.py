@@ -186,7 +186,6 @@ def main(argv: list[str]) -> int:
         return 1
     log_queue.protect_streams()
     lifeline = Lifeline(int(argv[1]))
-    signal.signal(signal.SIGINT, lambda *_: None)  # handlers would inherit SIG_IGN
     program = HandlersProgram(lifeline.receive(), lifeline.send)
 
     def died(args: threading.ExceptHookArgs) -> None:

@@ -14,6 +14,7 @@ from rostra.cli.migration.client import KeptClient
 from rostra.cli.migration.mirror import Mirror
 from rostra.runtime.clients.client_tls import context_from_pems
 from rostra.runtime.observability import log_queue
+from rostra.runtime.process import signals
 
 _PR_SET_PDEATHSIG = 1
 
@@ -22,7 +23,7 @@ def main() -> None:
     log_queue.protect_streams()
     if sys.platform == "linux":  # the copier of a killed leader must not finish its pass
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signals.survive(signal.SIGINT, signal.SIGHUP)
     settings = json.loads(sys.stdin.buffer.readline())
     access = settings["consul"]
     consul = KeptClient(access["addresses"], access["token"], context_from_pems(access["ca_pem"], access["client_pem"]))

@@ -40,6 +40,7 @@ _SECRET_SUFFIXES = tuple("_" + name for name in _SECRET_NAMES)
 #: Names that end like a secret's but hold what a person needs to see.
 _PUBLIC_NAMES = frozenset({"token_accessor", "accessor", "token_name"})
 _HIDDEN = "***"
+_REQUESTED = "@requested"
 
 _threshold = LEVELS["info"]  # the lowest level of our own stream and all subscribers
 _own_threshold = LEVELS["info"]
@@ -170,8 +171,12 @@ class Log:
         """Log an error. `exc_info=True`, or an exception, adds the traceback."""
         self.write("err", event, fields)
 
+    def requested(self, event: str, **fields: object) -> None:
+        """Log a line that an operator has asked for. It has the level info, but no log level hides it."""
+        self.write("info", event, {**fields, _REQUESTED: True})
+
     def write(self, level: str, event: str, fields: Mapping[str, object]) -> None:
-        if LEVELS[level] < _threshold:
+        if LEVELS[level] < _threshold and _REQUESTED not in fields:
             return
         global _bound
         if _bound is None:
@@ -269,13 +274,14 @@ def _structlog() -> _Emitter:
         """Pass the line to each `follow` callback in that callback's format, and return the line for standard error."""
         level_name = str(fields["level"])
         level = LEVELS[level_name]
+        is_requested = fields.pop(_REQUESTED, False)
         lines = dict[bool, str]()
         for subscriber in _subscribers:
             if level >= subscriber.threshold:
                 if subscriber.as_json not in lines:
                     lines[subscriber.as_json] = _render(dict(fields), subscriber.as_json)
                 subscriber.take(lines[subscriber.as_json])
-        if level < _own_threshold:
+        if level < _own_threshold and not is_requested:
             raise DropEvent
         line = _render(fields, _json)
         for copy in _copies:

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any
 
 from rostra.runtime.observability import log_queue
-from rostra.runtime.process import syscalls
+from rostra.runtime.process import signals, syscalls
 from rostra.wire.transport.frames import RPC_FRAME_BYTES_MAX, FrameDecoder, FrameTooLarge, frame, pack, unpack
 
 #: The flag that passes the child its end of the socketpair.
@@ -43,14 +43,14 @@ class Lifeline:
     """
 
     def __init__(self, fd: int) -> None:
-        """Take ownership of `fd`. If called on the main thread, also ignore SIGINT from now on."""
+        """Take ownership of `fd`. If called on the main thread, also survive SIGINT and SIGHUP from now on."""
         self._socket = socket.socket(fileno=fd)
         self._socket.set_inheritable(False)
         self._socket.setblocking(True)
         self._decoder = FrameDecoder(RPC_FRAME_BYTES_MAX)
         self._received: deque[bytes] = deque()
         if threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGINT, signal.SIG_IGN)
+            signals.survive(signal.SIGINT, signal.SIGHUP)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
 
     def receive(self, timeout_s: float | None = 30.0) -> Any:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import sys
 import time
 from collections.abc import Mapping
@@ -12,7 +11,7 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from rostra.runtime.observability import log_queue
-from rostra.runtime.process import syscalls, systemd
+from rostra.runtime.process import signals, syscalls, systemd
 
 _STATE_FD = "ROSTRA_REEXEC_FD"
 #: How long the new program waits for the children of the previous one, which hold ports and locks.
@@ -24,7 +23,7 @@ def reexec(state: Mapping[str, object]) -> NoReturn:
     with open(syscalls.memfd_create("state", 0), "w", encoding="utf-8") as file:
         json.dump(state, file)
         file.seek(0)
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload must not end the program before it has its handler
+        signals.ignore_until_restarted()
         environment = {**os.environ, **systemd.prepare_exec(), _STATE_FD: str(file.fileno())}
         log_queue.drain()
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606 - this program

@@ -65,6 +65,7 @@ ALLOWED = {
         "runtime.caches.limited_map",
         "runtime.observability.log_queue",
         "runtime.network.redirects",
+        "runtime.process.signals",
         "runtime.process.syscalls",
         "runtime.observability.tracebacks",
         "wire.values.address",

@@ -29,6 +29,7 @@ SEEN = {
     ("connect_proxy.flows", "_report"): "the thread's hook ends the process",
     ("connect_proxy.admin", "serve_admin"): "the thread's hook ends the process",
     ("connect.service", "__init__"): "the hook for threads of the application that imports it",
+    ("cli.jobs.lock_signals", "fatal_signals_deferred"): "only waits for signals, and never ends",
     ("cli.jobs.handlers", "start"): "the thread's hook ends the process",
     ("cli.jobs.handlers", "_run_jobs"): "the thread's hook ends the process",
     ("cli.commands.data.lock", "_hold"): "its last act is to end the program that needs the lock",

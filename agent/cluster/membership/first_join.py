@@ -7,7 +7,6 @@ The join port accepts only members, so the node cannot ask other agents for serv
 from __future__ import annotations
 
 import asyncio
-import signal
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -37,7 +36,6 @@ async def join_unless_stopped(config: Config, token: JoinToken, stop_signals: Se
     loop = asyncio.get_running_loop()
     joining = asyncio.current_task()
     assert joining is not None
-    signal.signal(signal.SIGHUP, lambda *_: None)  # there is nothing to reload yet
     for number in stop_signals:
         loop.add_signal_handler(number, joining.cancel)
     try:

@@ -3,6 +3,7 @@
 The main thread waits for the program. A second thread renews the session and monitors the lock. If the lock is lost,
 the second thread notifies the main thread through a pipe, and the program is terminated. It is also terminated if
 the second thread has not confirmed the lock in time. The lock is released only after the program has exited.
+`cli/jobs/lock_signals.py` covers the signals that end or suspend this process.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from typing import Any
 from rostra.cli.api import Client, client_for, key_path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
+from rostra.cli.jobs import lock_signals
 from rostra.cli.jobs.kept_session import TTL_S, WAIT_S, Session
 from rostra.cli.jobs.mutex import Lock, Semaphore, below, holders_in
 from rostra.cli.jobs.process_tree import ProcessTree
@@ -42,6 +44,7 @@ _NOT_TAKEN = "Shutdown triggered or timeout during lock acquisition"
 _LOST = "Lock lost"
 
 
+@lock_signals.fatal_signals_deferred()
 def _lock(call: Call) -> int:
     if len(call.args) < 2:
         raise Failed("Key prefix and child command must be specified")
@@ -137,25 +140,29 @@ def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> 
     os.set_blocking(wake, False)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
     try:
-        child = subprocess.Popen(
-            words,
-            stdin=None if call["pass-stdin"] else subprocess.DEVNULL,
-            env={**os.environ, "CONSUL_LOCK_HELD": "true", "ROSTRA_LOCK_INDEX": str(index)},
-            process_group=0 if has_group else None,
-            pass_fds=(theirs,),
-        )
+        with lock_signals.fatal_signals_unblocked():
+            child = subprocess.Popen(
+                words,
+                stdin=None if call["pass-stdin"] else subprocess.DEVNULL,
+                env={**os.environ, "CONSUL_LOCK_HELD": "true", "ROSTRA_LOCK_INDEX": str(index)},
+                process_group=0 if has_group else None,
+                pass_fds=(theirs,),
+            )
     except OSError as e:
         note(f"Error starting handler: {words[0]}: {e.strerror}")
         return False
     finally:
         os.close(theirs)
-    monitor = _Monitor(mutex)
-    threading.Thread(target=monitor.run, args=(call["monitor-retry"], stop_writer), daemon=True).start()
-    why = _wait(child, monitor, stop_reader, woken)
-    if why:
-        note(f"{why}, terminating the child")
-        _end(partial(os.killpg, child.pid) if has_group else ProcessTree(child.pid).send, running, stop_reader)
-    code = child.wait()
+    with lock_signals.terminated_at_exit(-child.pid if has_group else child.pid):
+        send = partial(os.killpg, child.pid) if has_group else ProcessTree(child.pid).send
+        monitor = _Monitor(mutex)
+        with lock_signals.suspended_together(send, lambda: time.monotonic() < monitor.held_until):
+            threading.Thread(target=monitor.run, args=(call["monitor-retry"], stop_writer), daemon=True).start()
+            why = _wait(child, monitor, stop_reader, woken)
+            if why:
+                note(f"{why}, terminating the child")
+                _end(send, running, stop_reader)
+            code = child.wait()
     if code:
         how = f"exit status {code}" if code > 0 else f"signal: {signal.strsignal(-code)}"
         note(f"Error running handler: {how}")

@@ -14,7 +14,7 @@ from rostra.cli.commands.service_mesh.proxy import of_envoy
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import as_json, say, tabbed_json
 from rostra.runtime.parsing.inputs import read_pem
-from rostra.runtime.process import syscalls
+from rostra.runtime.process import signals, syscalls
 
 
 def _run(call: Call) -> None:
@@ -34,6 +34,7 @@ def _run(call: Call) -> None:
         file = syscalls.memfd_create("bootstrap", 0)  # in memory, because it contains the token
         os.write(file, json.dumps(start).encode())
         restarts = any(word.startswith("--restart-epoch") or word == "--disable-hot-restart" for word in call.args)
+        signals.restore_for_exec()
         os.execvp(program, [program, "-c", f"/dev/fd/{file}", *["--disable-hot-restart"] * (not restarts), *call.args])  # noqa: S606
     except (OSError, ValueError) as error:
         raise Failed(f"cannot start Envoy: {error}") from None

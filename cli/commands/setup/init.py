@@ -336,7 +336,7 @@ def _save_secret(file: Path, secret: str) -> None:
 
 def _run_in_foreground(agent: Process) -> int:
     """Wait for the agent, and forward signals to it."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, lambda signum, frame: agent.send_signal(signum))
     return int(agent.wait())
 

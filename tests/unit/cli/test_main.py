@@ -66,6 +66,7 @@ def test_an_http_command_imports_none_of_the_programs(child_environment: dict[st
         "rostra.runtime.parsing.inputs",
         "rostra.runtime.process",
         "rostra.runtime.process.core_dumps",
+        "rostra.runtime.process.signals",
         "rostra.runtime.process.syscalls",
     ]
     assert done.stdout == f"dc1\n{small}\n"

@@ -63,7 +63,7 @@ def test_a_child_gets_its_config_and_says_that_it_is_ready(factory):
         assert ready["ready"] == "server"
         assert ready["pid"] == c.pid
         assert ready["group"] == os.getpgid(0)
-        assert ready["sigint"] == "1"  # SIG_IGN
+        assert "_handle" in ready["sigint"]  # its children would inherit SIG_IGN
         assert ready["blocked"] == ()
         status, again = await asyncio.gather(c.stop(), c.wait())
         assert status == again == -signal.SIGTERM
