@@ -150,9 +150,11 @@ def plan_nothing(rcode: int, soa: bytes, *, is_cacheable: bool = False) -> Answe
 def select_instances(instances: Sequence[Instance], tag: str, *, only_passing: bool) -> list[Instance]:
     """Return the healthy instances that have `tag` (lower case, or "" for any)."""
     same_type: Any = type(instances)  # see `ServiceView.instances`
-    chosen: list[Instance] = same_type(
-        [i for i in instances if serves(i.status, only_passing) and (not tag or tag in i.tags)]
-    )
+    if tag:
+        found = [i for i in instances if tag in i.tags and serves(i.status_by_tag.get(tag, i.status), only_passing)]
+    else:
+        found = [i for i in instances if serves(i.status, only_passing)]
+    chosen: list[Instance] = same_type(found)
     return chosen
 
 

@@ -51,6 +51,7 @@ class Instance:
         "ports",
         "row",
         "status",
+        "status_by_tag",
         "tags",
         "weight",
     )
@@ -66,6 +67,7 @@ class Instance:
         ports: Mapping[str, int] = {},
         tags: Sequence[str] = (),
         status: Status = "passing",
+        status_by_tag: Mapping[str, Status] = {},
         weight_passing: int = 1,
         weight_warning: int = 1,
         row: Any = None,
@@ -75,7 +77,7 @@ class Instance:
         """Create an instance. `row` is the catalog row, which prepared queries filter on. `ports` has lower-case names.
 
         `ipv4` and `ipv6` are the tagged addresses `lan_ipv4` and `lan_ipv6` of the service, or of the node if the
-        service has no address.
+        service has no address. `status_by_tag` replaces `status` in the lookups of those tags.
         """
         self.row = row
         self.node = node
@@ -89,6 +91,7 @@ class Instance:
         self.ports = ports
         self.tags = frozenset(tag.lower() for tag in tags)
         self.status = status
+        self.status_by_tag = status_by_tag
         self.weight = min(max(weight_warning if status == "warning" else weight_passing, 0), 65535)
         #: Cache of its SRV records by TTLs, zone and port, so that only a changed instance is encoded again.
         self.encoded: dict[tuple[int, int, tuple[str, ...], str], object] = {}

@@ -76,6 +76,7 @@ from typing import Any, NamedTuple
 #:    A restore closes the locks that change their holder, and keeps the sessions of failed nodes.
 #:    The removal of a member with a raised `session_failure_timeout` ends its sessions first.
 #:    The barrier mode "lease".
+#:    `tags` and `held_for` of the health guard's losses.
 LEVEL = 11
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

@@ -30,6 +30,7 @@ from rostra.agent.views.api_json import (
     instance_json,
 )
 from rostra.agent.views.row_filters import Among, InMesh, InState, NodeWith, guarded, mesh_rule, pairs, rules_for
+from rostra.agent.views.tag_holds import tag_selection, view_for
 from rostra.runtime.caches.sized_cache import sized_cache
 from rostra.server.state.discovery.catalog import Nodes
 from rostra.server.state.discovery.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
@@ -97,7 +98,8 @@ async def _answer_instances(
 ) -> Response:
     name = request.require("service", "Missing service name")
     query = request.query
-    view = _instances(query.flag("passing"), tuple(query.all("tag")), tuple(query.all("node-meta")), rule)
+    tags = tuple(query.all("tag"))
+    view = _instances(query.flag("passing"), tags, tuple(query.all("node-meta")), query.get("filter"), rule)
     if query.get("dc") == ALL_DATACENTERS:
         response = await answer_all(request.reads, of(name), view)
     elif query.has("merge-central-config"):
@@ -122,7 +124,7 @@ async def checks(request: Request, agent: Agent) -> Response:
     """Lists the checks of all instances of a service."""
     name = request.require("service", "Missing service name")
     metas = request.query.all("node-meta")
-    view = _CHECKS.view(*metas, rules=rules_for(metas=metas))
+    view = view_for(tag_selection((), request.query.get("filter")), _CHECKS, *metas, rules=rules_for(metas=metas))
     reads = request.reads
     response = await reads.answer(ServiceInstances(name, selected_meta(request)), view)
     if _waits_for_signals(request):
@@ -175,10 +177,15 @@ async def nodes_with(request: Request, metas: list[str]) -> dict[Key, Row]:
 
 
 @sized_cache(1 << 20)
-def _instances(passing: bool, tags: tuple[str, ...], metas: tuple[str, ...], rule: MeshRule | None) -> Rendering:
+def _instances(
+    passing: bool, tags: tuple[str, ...], metas: tuple[str, ...], expression: str, rule: MeshRule | None
+) -> Rendering:
+    rules = rules_for(passing=passing and rule is None, tags=tags, metas=metas)
     if rule is not None:
-        return _INSTANCE.view(rule, tags, metas, rules=(InMesh(rule), *rules_for(tags=tags, metas=metas)))
-    return _INSTANCE.view(passing, tags, metas, rules=rules_for(passing=passing, tags=tags, metas=metas))
+        rules = (InMesh(rule), *rules)
+    return view_for(
+        tag_selection(tags, expression), _INSTANCE, passing if rule is None else rule, tags, metas, rules=rules
+    )
 
 
 _OF_INSTANCES = read_parameters("cached explain filter near passing tag node-meta ns peer merge-central-config")

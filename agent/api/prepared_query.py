@@ -32,6 +32,7 @@ from rostra.agent.views.large_data import computed
 from rostra.agent.views.link_problem import link_problem
 from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, apart, nearest_first, nearness, pieces_in
 from rostra.agent.views.prepared_query import check, chooser, definitions_in, failover_order
+from rostra.agent.views.tag_holds import query_selection, view_for
 from rostra.dns.name import PEER
 from rostra.mesh.fields import Many, Table
 from rostra.runtime.concurrency.slices import by_rank
@@ -219,7 +220,7 @@ async def execute(request: Request, agent: Agent) -> Response:
         return chooses(row)
 
     filters = (query.only_passing, query.tags, query.ignore_check_ids, query.node_meta, query.service_meta)
-    view = _INSTANCES.view(repr(filters), keep=keep)
+    view = view_for(query_selection(query.tags), _INSTANCES, repr(filters), keep=keep)
     own = SiteRead(agent.datacenter, reads.source, result, link_problem(agent.datacenters, agent.datacenter))
     tried = [await _select(own, instances, view)]
     if not (tried[0].body and own.is_current):

@@ -11,6 +11,7 @@ import orjson
 from rostra.agent.cluster.interface import Row
 from rostra.agent.views.api_json import INSTANCE_FIELDS, instance_json
 from rostra.agent.views.prepared_query import chooser
+from rostra.agent.views.tag_holds import query_selection, seen_by, tag_selection
 from rostra.connect_proxy.snapshot import (
     WEIGHT_MAX,
     Endpoint,
@@ -64,6 +65,7 @@ class Subset:
     #: Imported rows include terminating gateways, which apply the service's subsets themselves.
     passes_gateways: bool = False
     rule: MeshRule = DEFAULT_RULE
+    tags: str | None = None  # the selection by tags, see `tag_holds.py`
 
     @classmethod
     def of_query(cls, query: QueryRow | None, port: str, rule: MeshRule) -> Subset:
@@ -71,12 +73,14 @@ class Subset:
         if query is None:
             return cls(query="none", chooses=lambda row: False)
         ignored = tuple(query.ignore_check_ids or ())
-        return cls("", query.only_passing, port, ignored, repr(query), chooser(query), rule=rule.lenient)
+        tags = query_selection(query.tags)
+        return cls("", query.only_passing, port, ignored, repr(query), chooser(query), rule=rule.lenient, tags=tags)
 
     @classmethod
     def of(cls, given: Json, rule: MeshRule = DEFAULT_RULE) -> Subset:
         """Return the subset for one value of a service resolver's `Subsets`."""
-        return cls(given.get("Filter", ""), "OnlyPassing" in given, rule=rule.lenient)
+        expression = given.get("Filter", "")
+        return cls(expression, "OnlyPassing" in given, rule=rule.lenient, tags=tag_selection((), expression))
 
     def __call__(self, row: Row) -> Instance | None:
         found = self.endpoint(row)
@@ -84,7 +88,7 @@ class Subset:
 
     def endpoint(self, row: Row) -> Endpoint | None:
         """Return the endpoint of an instance, or None if it does not serve or its address is invalid."""
-        _, service, checks = row
+        _, service, checks = row if self.tags is None else seen_by(self.tags, row)
         status = worst_status(check[_STATUS] for check in checks if check[_CHECK_ID] not in self.ignored_checks)
         if not self.rule.serves(status, service[_WARNING_WEIGHT], self.only_passing):
             return None
@@ -99,7 +103,7 @@ class Subset:
                 return self.chooses(row)
             if self.passes_gateways and row[1][_KIND] == TERMINATING:
                 return True
-            return not self.filter or compiled(self.filter, INSTANCE_FIELDS)(instance_json(row))
+            return not self.filter or compiled(self.filter, INSTANCE_FIELDS)(instance_json(seen_by(self.tags, row)))
         except Exception as error:  # a hostile agent can register a row of any shape
             _limited.warn(
                 "subset filter failed; it selects no instances", key="filter", filter=self.filter, why=describe(error)

@@ -29,6 +29,7 @@ from rostra.server.state.engine.rows import (
     BESIDE_DEFINITION,
     FLAP_SCORE,
     GUARDED,
+    GUARDED_TAGS,
     CheckRow,
     IntentionRow,
     KVRow,
@@ -166,7 +167,7 @@ INTENTION_FIELDS = Fields(
     Precedence=WHOLE,
 )
 
-_NOT_OF_DEFINITION = frozenset((FLAP_SCORE, GUARDED, *BESIDE_DEFINITION.values()))
+_NOT_OF_DEFINITION = frozenset((FLAP_SCORE, GUARDED, GUARDED_TAGS, *BESIDE_DEFINITION.values()))
 #: Keys of user-defined data below these fields are never renamed.
 _OPAQUE = frozenset({"config", "Config", "meta", "Meta"})
 

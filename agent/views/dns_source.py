@@ -26,6 +26,7 @@ from rostra.agent.views.link_problem import printable
 from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, Nearness
 from rostra.agent.views.peers import of_peer
 from rostra.agent.views.prepared_query import chooser, definitions_in, failover_order
+from rostra.agent.views.tag_holds import seen_by
 from rostra.agent.views.translate import tagged_addresses, wan_address, wan_service
 from rostra.dns.answer import DnsConfig
 from rostra.dns.message import Subnet
@@ -36,11 +37,11 @@ from rostra.server.state.discovery.coordinate import Coordinates
 from rostra.server.state.discovery.health import ConnectInstances, ServiceInstances
 from rostra.server.state.discovery.prepared_query import QueriesToRun, QueryRow
 from rostra.server.state.engine.protocols import Query
-from rostra.server.state.engine.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow, read_row
+from rostra.server.state.engine.rows import GUARDED, CheckRow, ConfigEntryRow, NodeRow, ServiceRow, read_row
 from rostra.server.state.federation.imported import ImportStatuses
 from rostra.server.state.mesh.config_entry import ConfigEntries
 from rostra.server.state.mesh.gateway import GatewayInstances
-from rostra.wire.conventions.serving import worst_status
+from rostra.wire.conventions.serving import Status, worst_status
 from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.values.address import pack_address
 from rostra.wire.values.durations import SECOND, parse_duration
@@ -579,6 +580,11 @@ def make_instance(row: Row, place: Place) -> Instance:
         service = wan._replace(address=address if wan.address or address != lan else "")
     if not place.datacenter:  # as in Consul, the SRV target of a peer's instance is always its address
         service = service._replace(address=service.address or node.address)
+    statuses: list[str] = []
+    is_held = False
+    for check in row[2]:
+        statuses.append(check[_STATUS_AT])
+        is_held |= GUARDED in check[_DEFINITION_AT]
     return Instance(
         node.name,
         place.of(node),
@@ -587,7 +593,8 @@ def make_instance(row: Row, place: Place) -> Instance:
         port=service.port,
         ports=_named_ports(service) if service.ports else _NO_PORTS,
         tags=service.tags,
-        status=worst_status(check[_STATUS_AT] for check in row[2]),
+        status=worst_status(statuses),
+        status_by_tag=_statuses_by_tag(row, service.tags) if is_held else _NO_STATUSES,
         weight_passing=service.weight_passing,
         weight_warning=service.weight_warning,
         row=row,
@@ -596,11 +603,18 @@ def make_instance(row: Row, place: Place) -> Instance:
     )
 
 
+def _statuses_by_tag(row: Row, tags: Sequence[str]) -> dict[str, Status]:
+    """Return the status that a lookup of each tag sees of an instance that the health guard holds."""
+    return {tag: worst_status(check[_STATUS_AT] for check in seen_by(tag, row)[2]) for tag in map(str.lower, tags)}
+
+
 def _named_ports(service: ServiceRow) -> dict[str, int]:
     """Return an instance's named ports, skipping invalid ones: the servers store this map without validating it."""
     pairs = ((one.get("name"), one.get("port")) for one in service.ports)
     return {name.lower(): port for name, port in pairs if type(name) is str and type(port) is int and 0 < port <= 65535}
 
 
+_NO_STATUSES: dict[str, Status] = {}
 _NO_PORTS: dict[str, int] = {}
+_DEFINITION_AT = CheckRow._fields.index("definition")
 _STATUS_AT = CheckRow._fields.index("status")

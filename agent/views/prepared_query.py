@@ -17,6 +17,7 @@ from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.definition import meta_problem
 from rostra.agent.views.large_data import paced_items
+from rostra.agent.views.tag_holds import query_selection, seen_by
 from rostra.dns.name import PEER
 from rostra.server.state.discovery.prepared_query import TEMPLATE, QueryRow
 from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow, read_row
@@ -252,9 +253,10 @@ def chooser(query: QueryRow) -> Callable[[Row], bool]:
     node_meta = (query.node_meta or {}).items()
     service_meta = (query.service_meta or {}).items()
     ignored = query.ignore_check_ids or ()
+    selection = query_selection(tags)
 
     def chooses(row: Row) -> bool:
-        node, service, checks = row
+        node, service, checks = seen_by(selection, row) if tags else row
         found = {tag.lower() for tag in service[_TAGS]} if tags else wanted
         return (
             all(serves(check[_STATUS], query.only_passing) or check[_CHECK_ID] in ignored for check in checks)

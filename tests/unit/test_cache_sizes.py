@@ -17,7 +17,7 @@ LONG = "x" * 60_000
 #: For each cache: a call with the nth long key, the number of calls, and the limit in MiB.
 CALLS = {
     "watch keys": (lambda n: watch_key_hash(f"kv:{n}{LONG[:16_000]}"), 300, 1),
-    "health tags": (lambda n: health._instances(False, (f"{n}{LONG}",), (), None), 100, 1),
+    "health tags": (lambda n: health._instances(False, (f"{n}{LONG}",), (), "", None), 100, 1),
     "catalog metadata": (lambda n: catalog._instances((), (f"{n}:{LONG}",)), 100, 1),
     "separators": (lambda n: kv._names(0, f"{n}{LONG}"), 100, 1),
     "field names": (lambda n: api_names({f"{n}{LONG}": 1}), 100, 2),

@@ -22,6 +22,7 @@ from rostra.agent.offline.dns_watches import DnsWatches
 from rostra.agent.views.dns_source import CatalogSource, Place, dns_config, make_instance
 from rostra.agent.views.large_data import PacedList, computed
 from rostra.agent.views.row_filters import Passing, Reason, about_check
+from rostra.agent.views.tag_holds import with_true_status
 from rostra.dns.answer import AnswerPlan, DnsConfig, plan_query, plan_service, select_instances
 from rostra.dns.datacenters import SiteInstances
 from rostra.dns.message import encode_host, encode_query, labels_of
@@ -299,7 +300,7 @@ def _objections(row: Row, wants: str, is_chosen: Callable[[Row], bool]) -> list[
     node, service, checks = row
     if not is_chosen((node, service, ())):
         return [Reason("tag", f"it lacks {wants}")]
-    return [about_check(check) for check in checks if not is_chosen((node, service, (check,)))]
+    return [about_check(with_true_status(check)) for check in checks if not is_chosen((node, service, (check,)))]
 
 
 def _consent(row: Row) -> list[Reason]:

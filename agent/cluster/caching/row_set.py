@@ -106,7 +106,7 @@ class RowSet(Generic[R]):
             state = self._views.get(view.key)
             if state is None:
                 if len(self._views) >= VIEWS_MAX:
-                    del self._views[next(iter(self._views))]
+                    self.forget_view(next(iter(self._views)))
                 self._adding_view(view.key)
                 state = self._views[view.key] = ViewState(view, self.keys.copy())
             if state.version >= wanted and state.rendered is not None:
@@ -183,6 +183,9 @@ class RowSet(Generic[R]):
 
     def forget_view(self, key: Hashable) -> None:
         self._views.pop(key, None)
+        if len(self._encoded) > VIEWS_MAX:  # each tag that clients ask for has its own shape
+            for shape in self._encoded.keys() - {state.view.shape for state in self._views.values()}:
+                del self._encoded[shape]
 
     def _adding_view(self, key: Hashable) -> None:
         """Hook called before a view is stored. Subclasses override it to account for the view's memory."""

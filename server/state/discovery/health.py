@@ -215,4 +215,6 @@ def sees_instance(can: Authorizer, row: Instance) -> bool:
 def _instance(tables: Tables, key: Pair, service: ServiceRow) -> Instance:
     node = key[0]
     checks = tables.checks_for((node, "")) + tables.checks_for(key)
-    return tables.nodes.rows[node], service, as_last_good(checks) if key in tables.held else checks
+    if key in tables.held:
+        checks = as_last_good(checks, service, tables.losses.rows[key])
+    return tables.nodes.rows[node], service, checks

@@ -31,6 +31,8 @@ AT_LEAST_MAX = 1_000_000
 #: Losses are released in groups of this size, the last group first. The checksum depends on this order.
 _GROUP_SIZE = 96
 SETTINGS_KEY = ("",)
+#: A folded service name, with one folded tag or with all of `LossRow.tags`.
+_Group = tuple[str, str | tuple[str, ...]]
 
 
 class SetGuard(Struct, OperatorCommand, frozen=True):
@@ -123,7 +125,7 @@ class AgeLosses(Struct, ServerCommand, frozen=True):
             key = tables.losses_by_age[0][1]
             loss = tables.losses.rows[key]
             if loss.is_held:
-                tx.put(tables.losses, key, loss._replace(is_held=False, modify_index=tx.index))
+                tx.put(tables.losses, key, loss._replace(is_held=False, held_for=(), modify_index=tx.index))
                 _show_truth(tx, key)
             else:
                 tx.delete(tables.losses, key)
@@ -171,6 +173,8 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
         self._ailments: Counter[Pair] = Counter()  # (node, service id or "") -> number of non-passing checks
         self.down: dict[str, set[Pair]] = {}  # folded service name -> its instances with such a check
         self.lost: Counter[tuple[str, bool]] = Counter()  # (folded service name, is held) -> number of losses
+        self.passing_by_tag: Counter[Pair] = Counter()  # (folded service name, folded tag) -> instances not in `down`
+        self.lost_by_tags: Counter[_Group] = Counter()
         self.held: set[Pair] = set()
         self.losses_by_age: SortedList = SortedList()  # (index, key)
         self.guard: Table[str, GuardRow] = Table("guard", GuardRow, key=lambda _: "", part="operator")
@@ -200,6 +204,10 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
                         self._file(each, self.services.rows[each], is_down=self.ailments_of(each) > 0)
 
     def _file_instance(self, key: Pair, old: ServiceRow | None, new: ServiceRow | None) -> None:
+        if old is None or new is None or old.tags != new.tags or old.name != new.name:
+            for service, step in ((old, -1), (new, 1)):
+                if service is not None and service.tags:
+                    self._count_passing(service, step)
         if self.ailments_of(key):
             if old is not None:
                 self._file(key, old, is_down=False)
@@ -208,6 +216,8 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
 
     def _file(self, key: Pair, service: ServiceRow, *, is_down: bool) -> None:
         name = service.name.lower()
+        if service.tags and is_down != (key in self.down.get(name, ())):
+            self._count_passing(service, -1 if is_down else 1)
         if is_down:
             self.down.setdefault(name, set()).add(key)
         elif name in self.down:
@@ -215,7 +225,18 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
             if not self.down[name]:
                 del self.down[name]
 
+    def _count_passing(self, service: ServiceRow, step: int) -> None:
+        name = service.name.lower()
+        for tag in {*map(str.lower, service.tags)}:
+            _count(self.passing_by_tag, (name, tag), step)
+
     def _loss_changed(self, key: Pair, old: LossRow | None, new: LossRow | None) -> None:
+        for loss, step in ((old, -1), (new, 1)):
+            if loss is not None:
+                groups: list[_Group] = [(loss.service, tag) for tag in loss.tags]
+                groups.append((loss.service, loss.tags))
+                for group in groups:
+                    _count(self.lost_by_tags, group, step)
         if old is not None:
             _count(self.lost, (old.service, old.is_held), -1)
             self.losses_by_age.remove((old.modify_index, key))

@@ -5,7 +5,8 @@ recorded as a `LossRow`. The row has an index but no timestamp, because the lead
 failure expires.
 
 Only queries for service instances show a held instance as passing. The stored checks keep their true status, so a
-critical check still ends sessions.
+critical check still ends sessions. A lookup by tag gets a held instance only if too many of the instances with that tag
+have failed. The decision records those tags, and the agents apply them (`agent/views/tag_holds.py`).
 
 `catalog.py` calls this module on each change of a check or an instance. `health.py` uses it to build query results. The
 tables are in `health_guard.py`.
@@ -13,18 +14,21 @@ tables are in `health_guard.py`.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 from rostra.server.state.discovery.event import EVENT_SIZE_MAX, EventRow, add_event, order_of
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Pair
-from rostra.server.state.engine.rows import GUARDED, CheckRow, is_maintenance
-from rostra.server.state.engine.transaction import Tx
+from rostra.server.state.engine.rows import ANY_TAGS, GUARDED, GUARDED_TAGS, CheckRow, ServiceRow, is_maintenance
+from rostra.server.state.engine.transaction import Tables, Tx
+from rostra.wire.feature_level import Since
 
 #: No loss is recorded below this feature level: a server of the first release would reach a different state.
 GUARD_SINCE = 3
+TAGS_SINCE = 11
 EVENT_NAME = "rostra:guard"
 #: The guard's maximum share of the stored events, so that a large outage does not evict the users' events.
 EVENTS_MAX = 16
@@ -58,6 +62,8 @@ class LossRow(NamedTuple):
     service: str  # in lower case
     is_held: bool = False
     modify_index: int = 0
+    tags: Annotated[tuple[str, ...], Since(11)] = ()  # `folded_tags` of the instance when it failed
+    held_for: Annotated[tuple[str, ...], Since(11)] = ()  # see `_held_for`
 
 
 DEFAULTS = GuardRow()
@@ -89,16 +95,21 @@ def forget_loss(tx: Tx, key: Pair) -> None:
         tx.invalidate("table:guard", key)
 
 
-def as_last_good(checks: tuple[CheckRow, ...]) -> tuple[CheckRow, ...]:
+def folded_tags(service: ServiceRow) -> tuple[str, ...]:
+    return tuple(sorted({tag.lower() for tag in service.tags}))
+
+
+def as_last_good(checks: tuple[CheckRow, ...], service: ServiceRow, loss: LossRow) -> tuple[CheckRow, ...]:
     """Return a failed instance's checks with the status "passing", so that the health guard can hide the failure.
 
     The status itself must change, because many clients filter by `Status` themselves. Each changed check keeps its true
-    status in its definition, under the key `GUARDED`.
+    status in its definition, under the key `GUARDED`. An instance whose tags have changed since is held for no tag.
     """
+    marks = {GUARDED_TAGS: loss.held_for} if loss.held_for and loss.tags == folded_tags(service) else {}
     return tuple(
         check
         if check.status == "passing"
-        else check._replace(status="passing", definition={**check.definition, GUARDED: check.status})
+        else check._replace(status="passing", definition={**check.definition, GUARDED: check.status, **marks})
         for check in checks
     )
 
@@ -125,14 +136,39 @@ def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
         # The percentage is of the instances that served within the window: long-dead ones do not raise the limit.
         passing = registered - len(tables.down.get(name, ()))
         allowed = settings.allows(passing + out + held + len(failed))
-        for number, key in enumerate(failed, out + 1):
-            tx.put(tables.losses, key, LossRow(*key, name, number > allowed, tx.index))
+        knows_tags = tables.level >= TAGS_SINCE
+        tags_of = {key: folded_tags(tables.services.rows[key]) if knows_tags else () for key in paced(failed)}
+        unrecorded = Counter(tag for tags in paced(tags_of.values()) for tag in tags)
+        for number, (key, tags) in enumerate(tags_of.items(), out + 1):
+            held_for = _held_for(tables, name, tags, allowed, unrecorded) if knows_tags and number > allowed else ()
+            tx.put(tables.losses, key, LossRow(*key, name, number > allowed, tx.index, tags, held_for))
+            unrecorded.subtract(tags)
             if number > allowed:
                 tx.invalidate("table:guard", key)
         if not held and tables.lost[name, True]:
             tripped.append(name)
     if tripped:
         _announce(tx, tripped)
+
+
+def _held_for(
+    tables: Tables, name: str, tags: tuple[str, ...], allowed: int, unrecorded: Counter[str]
+) -> tuple[str, ...]:
+    """Return those of a held instance's tags among whose instances the guard's limit is exceeded too.
+
+    The result is ANY_TAGS if the losses with exactly these tags exceed `allowed`, the limit of the whole service. Any
+    condition on tags that selects the instance then selects all of those losses. `unrecorded` counts the tags of the
+    instances that this command has failed and not yet recorded.
+    """
+    if tables.lost_by_tags[name, tags] >= allowed:
+        return (ANY_TAGS,)
+    settings = tables.guard.get("", DEFAULTS)
+    found = []
+    for tag in tags:
+        lost = tables.lost_by_tags[name, tag]
+        if lost >= settings.allows(tables.passing_by_tag[name, tag] + lost + unrecorded[tag]):
+            found.append(tag)
+    return tuple(found)
 
 
 def _announce(tx: Tx, names: list[str]) -> None:

@@ -96,6 +96,9 @@ class CheckRow(NamedTuple):
 #: flaps. GUARDED occurs only in query results: the true status of a check that the health guard shows as passing.
 FLAP_SCORE = "FlapScore"
 GUARDED = "Guarded"
+#: Beside GUARDED: the tags, in lower case, whose lookups also get the held instance. ANY_TAGS stands for all lookups.
+GUARDED_TAGS = "GuardedTags"
+ANY_TAGS = "ANY"
 #: Top-level check field -> the key of `definition` that stores it.
 BESIDE_DEFINITION = {"ExposedPort": "CheckExposedPort", "Interval": "CheckInterval", "Timeout": "CheckTimeout"}
 NODE_MAINTENANCE = "_node_maintenance"
