@@ -36,6 +36,7 @@ class Reason(StrEnum):
     NOT_PRIMARY = auto()
     OTHER_PRIMARY = auto()  # a redirect: see `primary_redirect.py`
     NOT_IN_HISTORY = auto()  # the history does not have the state at that index or time
+    NODE_IS_ALIVE = auto()  # so it cannot be forced to leave
 
 
 #: Error code -> reason -> a regular expression for the start of an older server's message.

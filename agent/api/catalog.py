@@ -246,7 +246,7 @@ INDEXES = fields(types.UNREAD, "create_index modify_index")
 TENANCY = (*fields(types.PARTITION, "partition"), *fields(types.PEER, "peer_name"))
 SERVICE_IN_CATALOG = Table(
     SERVICE.only("kind id service tags address meta port enable_tag_override tagged_addresses weights"),
-    SERVICE.only("ports socket_path locality"),
+    SERVICE.only("ports socket_path locality ai"),
     fields(types.UNREAD, "datacenter"),  # clients may send back what `/v1/agent/services` returned
     TENANCY,
     fields(PROXY, "proxy"),

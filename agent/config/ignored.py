@@ -75,6 +75,8 @@ IGNORED: tuple[Ignored, ...] = (
     harmless(_in_tls("defaults https grpc internal_rpc", "use_auto_cert"),
         "a TLS port without `cert_file` always serves the certificate of `auto_encrypt`, or else the node's own"),
     harmless("tls_prefer_server_cipher_suites", "the server's cipher suite order always applies"),
+    unsupported(_in_tls("defaults https grpc internal_rpc", "tls_ecdh_curves"),
+        "the key exchange groups of an agent cannot be chosen; those of the mesh are `ECDHCurves` in the `mesh` entry"),
     harmless("encrypt_verify_incoming encrypt_verify_outgoing", "traffic between nodes is always encrypted"),
     harmless("disable_keyring_file -disable-keyring-file", "there is no keyring file"),
     unsupported(
@@ -97,6 +99,9 @@ IGNORED: tuple[Ignored, ...] = (
     unsupported("limits.grpc_max_conns_per_client", "gRPC connections are not limited by address", _below(2**31)),
     unsupported("http_config.max_header_bytes limits.http_max_header_bytes",
         "the size limit for request headers is fixed at 256 KiB", _below(256 << 10)),
+    unsupported("limits.http_max_request_body_size",
+        "request bodies have fixed limits, mostly 512 KiB; see `limits.kv_max_value_size` and `limits.txn_max_req_len`",
+        _other_than(0, 512 << 10)),
     unsupported("http_config.read_timeout http_config.read_header_timeout http_config.write_timeout",
         "the request timeout is fixed at 30s, and is longer for blocking queries and streams", _shorter_than(30)),
     unsupported("http_config.idle_timeout", "an idle connection is always closed after 5m", _shorter_than(300)),

@@ -43,7 +43,23 @@ def fields(
 
 _ACRONYMS = {
     word: word.upper()
-    for word in ("grpc", "h2ping", "http", "id", "kv", "ns", "os", "sni", "tcp", "tls", "ttl", "udp", "uri", "url")
+    for word in (
+        "ai",
+        "grpc",
+        "h2ping",
+        "http",
+        "id",
+        "kv",
+        "ns",
+        "os",
+        "sni",
+        "tcp",
+        "tls",
+        "ttl",
+        "udp",
+        "uri",
+        "url",
+    )
 }
 
 
@@ -245,6 +261,7 @@ _COMMON = (
     *fields(WEIGHTS, weights="SRV weights for the statuses `passing` and `warning`; default 1; set both or none"),
     *fields(types.SWITCH, enable_tag_override="keep tags that others change in the catalog"),
     *fields(LOCALITY, locality="`region` and `zone` of this instance; default: those keys of `node_meta`"),
+    *fields(types.AI, ai="must be empty: AI roles are a Consul Enterprise feature"),
     *fields(CHECK, check="a health check; see below"),
     *fields(Many(CHECK), checks="a list of health checks"),
     *fields(PROXY, proxy="settings of a proxy or gateway; see below"),

@@ -193,3 +193,4 @@ ACCESS_LOGS = _unsupported("access_logs", "set AccessLogs in the proxy-defaults 
 EXTENSIONS = _unsupported(
     "extensions", "a registration has no Envoy extensions; set EnvoyExtensions in service-defaults"
 )
+AI = _unsupported("ai", "AI roles are a Consul Enterprise feature; remove the block")

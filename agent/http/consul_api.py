@@ -11,6 +11,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import orjson
@@ -89,6 +90,10 @@ def _no_known_secret(request: Request, outcome: Outcome) -> bool:
     return is_missing or _unknown_secret(request, outcome)
 
 
+def _is_alive(request: Request, outcome: Outcome) -> bool:
+    return isinstance(outcome, RostraError) and outcome.reason is Reason.NODE_IS_ALIVE
+
+
 def _nothing_deleted(request: Request, outcome: Outcome) -> bool:
     return isinstance(outcome, Response) and outcome.found_nothing
 
@@ -116,6 +121,9 @@ _ROUTE_TIMEOUTS = Difference(
     "route-timeouts", "the durations in the `TimeoutFilter` of an http-route", '`"5s"`',
     200, "5000000000", ("GET /v1/config/{entry}",),
     precondition=lambda request, _: request.params["entry"].partition("/")[0] == "http-route")
+_FORCE_LEAVE = Difference(
+    "force-leave-alive", "`force-leave` of a live node, which stays a member", "409",
+    200, "X-Rostra-Warning: nothing was changed", ("PUT /v1/agent/force-leave/{node}",), _is_alive)
 
 DIFFERENCES = (
     Difference("deregister-service", "deregistering an unknown service", "200",
@@ -152,13 +160,28 @@ DIFFERENCES = (
         403, DENIED, ("GET /v1/connect/ca/configuration",), permits=lambda can, _: can.operator_write()),
     _CHAIN,
     _ROUTE_TIMEOUTS,
+    _FORCE_LEAVE,
 )
 # fmt: on
 
 _BY_ROUTE = {route: difference for difference in DIFFERENCES for route in difference.routes}
 #: The routes that can show the service `consul`, and the end of its metadata as the leader writes it.
-_SHOW_SERVERS = ("/v1/catalog/service/", "/v1/catalog/node/", "/v1/catalog/node-services/", "/v1/health/service/")
+_SHOW_SERVERS = frozenset(
+    (
+        *("/v1/catalog/service/{service}", "/v1/health/service/{service}"),
+        *("/v1/catalog/node/{node}", "/v1/catalog/node-services/{node}"),
+    )
+)
 _SERVER_META = {api: b'"serf_protocol_min":"1","version":"%s"' % ANNOUNCED[api].encode() for api in ANNOUNCED}
+#: The routes that show checks of the catalog, and the end of a check that has no interval (see `check_json`).
+_SHOW_CHECKS = frozenset(
+    (
+        *(f"/v1/health/{name}/{{service}}" for name in ("service", "connect", "ingress", "checks")),
+        *("/v1/health/node/{node}", "/v1/health/state/{state}", "/v1/query/{query}/execute"),
+    )
+)
+_WITHOUT_INTERVAL = b'"ExposedPort":0,"Definition":'
+_WITH_MORE_FIELDS = _SHOW_SERVERS | _SHOW_CHECKS
 #: Finds the blocks without decoding a long list of routes. Text in a JSON string cannot match: its quotes are escaped.
 _TIMEOUT_FILTER = re.compile(rb'("TimeoutFilter":)(\{[^}]+\})')
 
@@ -174,15 +197,23 @@ async def respond(request: Request, route: Route, agent: Agent, handle: Handle) 
         return await _respond_with(difference, request, route, agent, handle)
     response = await handle(request, route, agent)
     if route.method == "GET":
-        response.body = with_server_version(response.body, route, agent)
+        response.body = with_current_fields(response.body, route, agent)
     return response
 
 
-def with_server_version(body: bytes, route: Route, agent: Agent) -> bytes:
-    """Return a body in which the instances of the service `consul` have the version that this agent announces."""
-    if route.path.startswith(_SHOW_SERVERS) and agent.config.consul_api == CURRENT:
-        return body.replace(_SERVER_META[LEGACY], _SERVER_META[CURRENT])
-    return body
+def with_current_fields(body: bytes, route: Route, agent: Agent) -> bytes:
+    """With "1.22", give the service `consul` the announced version, and each check an `Interval` and a `Timeout`."""
+    path = route.path
+    if path not in _WITH_MORE_FIELDS or agent.config.consul_api != CURRENT:
+        return body
+    if path in _SHOW_SERVERS and _SERVER_META[LEGACY] in body:
+        body = body.replace(_SERVER_META[LEGACY], _SERVER_META[CURRENT])
+    return _with_intervals(body) if path in _SHOW_CHECKS else body
+
+
+@lru_cache(4)  # blocking queries that wake together share one body, and must share its copy too
+def _with_intervals(body: bytes) -> bytes:
+    return body.replace(_WITHOUT_INTERVAL, b'"Interval":"","Timeout":"",' + _WITHOUT_INTERVAL)
 
 
 async def _respond_with(
@@ -200,6 +231,8 @@ async def _respond_with(
         response = await handle(request, route, agent)
     except (HttpError, RostraError) as error:
         if difference.applies and difference.applies(request, error) and is_replaced():
+            if difference is _FORCE_LEAVE:
+                return _unchanged(error.message)
             raise _error(difference, request, route, error) from None
         raise
     if difference is _CHAIN:
@@ -213,7 +246,13 @@ async def _respond_with(
         response.fast_path = None
         if is_replaced():
             raise _error(difference, request, route, response)
+    response.body = with_current_fields(response.body, route, agent)
     return response
+
+
+def _unchanged(reason: str) -> Response:
+    text = f"nothing was changed, because {reason}"
+    return Response(headers={"X-Rostra-Warning": text.encode("ascii", "backslashreplace").decode()})
 
 
 async def _applies(difference: Difference, request: Request, agent: Agent, response: Response) -> bool:

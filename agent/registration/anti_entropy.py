@@ -538,6 +538,7 @@ class AntiEntropy:
     identity: NodeIdentity
     is_server: bool = False
     tokens: Tokens = field(default_factory=Tokens)
+    writes_intervals: bool = False  # see `LocalCheck.with_interval`
     full_every_s: float = FULL_EVERY_S
     retry_s: float = RETRY_S
     random: Callable[[], float] = _random.random
@@ -815,7 +816,12 @@ class AntiEntropy:
                 local.adopt_tags(service_id, tags)
         change = self._changes
         in_doubt = [check.row for check in checks.values() if local.recovery.is_in_doubt(check)]
-        ours = NodeView(catalog.node, _rows(services), _rows(checks))
+        check_rows = _rows(checks)
+        for check_id in checks if self.writes_intervals else ():
+            check = checks[check_id]
+            if check.spec is not None and check.spec.interval_s:
+                check_rows[check_id] = check.with_interval(check.row)
+        ours = NodeView(catalog.node, _rows(services), check_rows)
         if in_doubt:
             self._postponed.add(checks=(row.id for row in in_doubt))
             ours = replace(ours, checks={**ours.checks, **_as_listed(in_doubt, catalog)})

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 
 from msgspec import Struct, field
 
@@ -14,7 +15,8 @@ from rostra.agent.checks.flaps import Flaps
 from rostra.agent.checks.kinds import ALIAS
 from rostra.agent.checks.periodic import Deadline
 from rostra.agent.checks.spec import CheckSpec
-from rostra.server.state.engine.rows import FLAP_SCORE, CheckRow, ServiceRow
+from rostra.server.state.engine.rows import BESIDE_DEFINITION, FLAP_SCORE, CheckRow, ServiceRow
+from rostra.wire.values.durations import SECOND, format_duration
 
 _NO_REASON = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 
@@ -102,6 +104,13 @@ class LocalCheck(Struct, eq=False):
         row = self.row
         return row._replace(definition={FLAP_SCORE: round(self.flaps.score(now), 1)}) if row.definition else row
 
+    def with_interval(self, row: CheckRow) -> CheckRow:
+        """Return a row of this check with the `Interval` and `Timeout` that current Consul shows, if it has a probe."""
+        spec = self.spec
+        if spec is None or not spec.interval_s:
+            return row
+        return row._replace(definition=row.definition | _timing(spec.interval_s, spec.timeout_s))
+
     def end_timers(self) -> None:
         for timer in filter(None, (self.output_timer, self.hold_timer)):
             timer.cancel()
@@ -139,6 +148,12 @@ class Change(Struct):
     services: set[str] = field(default_factory=set)
     checks: set[str] = field(default_factory=set)
     proxies: set[str] = field(default_factory=set)
+
+
+@lru_cache(64)
+def _timing(interval_s: float, timeout_s: float) -> dict[str, object]:
+    seconds = {"Interval": interval_s, "Timeout": timeout_s}
+    return {BESIDE_DEFINITION[name]: format_duration(round(value * SECOND)) for name, value in seconds.items()}
 
 
 def maintenance_row(node: str, what: str, check_id: str, reason: str) -> CheckRow:

@@ -277,6 +277,8 @@ def check_json(row: Row) -> Json:
     if c.definition:  # move Rostra's own entries out of Definition; each is shown only if set
         shown["Definition"] = {key: value for key, value in c.definition.items() if key not in _NOT_OF_DEFINITION}
         shown |= {name: c.definition[key] for name, key in BESIDE_DEFINITION.items() if key in c.definition}
+        if "Interval" in shown or "Timeout" in shown:  # `consul_api.py` tells such checks by the order of their fields
+            shown["Definition"] = shown.pop("Definition")
         marks = {"FlapScore": flap_score(c.definition), "GuardedStatus": guarded_status(c.definition)}
         shown |= {name: value for name, value in marks.items() if value}
     return shown

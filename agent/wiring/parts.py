@@ -61,6 +61,7 @@ def build_agent(
     tokens.follow(config)
     follow_attachment(config, tokens)
     sync = AntiEntropy(local, link, results, _about_node(config, node_id), is_server=node.is_server, tokens=tokens)
+    sync.writes_intervals = config.consul_api == CURRENT
     link.on_connected.append(sync.trigger)
     token_watches = TokenWatches(link if config.acl_enabled else None)
     leaves = Leaves(link, results, datacenter=config.datacenter, wall=node.wall, watches=token_watches)

@@ -33,6 +33,7 @@ def apply_config(node: OwnNode, lifetime: Lifetime, link: ServerLink, agent: Age
     local.discard_output = config.discard_check_output
     assert sync is not None
     sync.identity = replace(sync.identity, meta=node_meta(config.consul_api, config.node_meta))
+    sync.writes_intervals = config.consul_api == CURRENT
     sync.trigger()
     if (before.log_level, before.log_json) != (config.log_level, config.log_json):
         logging.configure(config.log_level, as_json=config.log_json)

@@ -31,6 +31,7 @@ from rostra.wire.conventions.lock_timing import RESTART_LEASE_S, WIND_DOWN_S
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.methods import Done
 from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents, Revocation
+from rostra.wire.reasons import Reason
 from rostra.wire.rpc import RpcClient
 
 log = get("leader")
@@ -167,7 +168,7 @@ class NodeHealth:
             )
             if member.voter:
                 how += f", or take the server out with `rostra operator raft remove-peer -id={member.node_id}`"
-            raise Conflict(f"node {name!r} ({member.address}) is alive: {how}")
+            raise Conflict(f"node {name!r} ({member.address}) is alive: {how}", reason=Reason.NODE_IS_ALIVE)
         await self._take_out(member, prune=prune)
         log.info("node force-left", node=name, pruned=prune)
 

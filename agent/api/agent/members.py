@@ -160,7 +160,8 @@ async def force_leave(request: Request, agent: Agent) -> Response:
 
     With `?wan`, the name is `NODE.DATACENTER`.
 
-    Beyond Consul: a live node cannot be forced to leave. Each datacenter removes only its own servers.
+    Beyond Consul: a live node is not removed: see [`consul_api`](consul-api.md#responses-that-differ).
+    Each datacenter removes only its own servers.
     """
     name = request.params["node"]
     if request.query.has("wan"):

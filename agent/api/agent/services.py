@@ -56,6 +56,7 @@ from rostra.agent.views.api_json import (
 from rostra.mesh.fields import Table
 from rostra.mesh.proxy_config import warnings
 from rostra.runtime.concurrency.slices import each_in_slices, joined
+from rostra.runtime.consul_version import CURRENT
 from rostra.runtime.parsing.filter import Fields
 from rostra.runtime.parsing.flags import BOOLEANS
 from rostra.server.state.engine.normalize import STATUSES
@@ -398,12 +399,15 @@ async def checks(request: Request, agent: Agent) -> Response:
     now = asyncio.get_running_loop().time()
     found = [local.checks[i] for i in sorted(local.checks)]
     can = request.can  # as in Consul, service:read also shows the service's checks
+    is_current = agent.config.consul_api == CURRENT
+    absent = {"Interval": "", "Timeout": ""} if is_current else {}
 
     def show(row: CheckRow) -> Json | None:
         is_visible = can.service_read(row.service_name) if row.service_name else can.node_read(row.node)
-        return check_json(row) | {"ExposedPort": local.exposed_checks.port_of(row.id)} if is_visible else None
+        return absent | check_json(row) | {"ExposedPort": local.exposed_checks.port_of(row.id)} if is_visible else None
 
-    return await _by_id(request, agent, (check.shown(now) for check in found), show, CHECK_FIELDS)
+    rows = (check.with_interval(check.shown(now)) if is_current else check.shown(now) for check in found)
+    return await _by_id(request, agent, rows, show, CHECK_FIELDS)
 
 
 async def health_by_id(request: Request, agent: Agent) -> Response:

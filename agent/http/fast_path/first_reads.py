@@ -20,7 +20,7 @@ from rostra.agent.cluster.caching.read_batches import Reading
 from rostra.agent.cluster.contact import Phase
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.context import Agent
-from rostra.agent.http.consul_api import with_server_version
+from rostra.agent.http.consul_api import with_current_fields
 from rostra.agent.http.fast_path.fast_reads import (
     INDEX_MARK,
     CachedResponse,
@@ -172,7 +172,7 @@ class FirstReads:
         rendered = None if entry.hides else entry.render_if_small(plain.view, COMPRESSED_BYTES_MIN)
         if rendered is None:
             return None
-        body = with_server_version(rendered.body, form.route, self._agent)
+        body = with_current_fields(rendered.body, form.route, self._agent)
         if len(body) >= COMPRESSED_BYTES_MIN or (plain.headers_for is not None and plain.headers_for(body)):
             return None
         if not rendered.count and plain.missing is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from rostra.cli.api import path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
+from rostra.cli.output import note
 
 
 def _force_leave(call: Call) -> None:
@@ -12,7 +13,9 @@ def _force_leave(call: Call) -> None:
         raise Failed("A single node name must be specified to force-leave")
     with failing("Error force leaving"):
         query = {flag: "1" for flag in ("prune", "wan") if call[flag]}
-        call.client.put(path("agent", "force-leave", call.args[0]), query=query or None)
+        answer = call.client.put(path("agent", "force-leave", call.args[0]), query=query or None)
+    if answer.warning:
+        note(f"Warning: {answer.warning}")
 
 
 COMMANDS = {
@@ -25,7 +28,8 @@ COMMANDS = {
             Flag("wan", "NODE is NAME.DATACENTER, a server of this datacenter. See also `link remove`.", "switch"),
         ),
         http_flags="agent",
-        text="A live node is refused. The ACL tokens that Rostra created for a client and its services stop working."
+        text='A live node is refused. If the agent has consul_api = "1.22", it stays a member with only a warning.'
+        " The ACL tokens that Rostra created for a client and its services stop working."
         " If the node comes back later, it becomes a member again and gets them back. A server is also"
         " removed from the Raft configuration, and must be admitted again.",
         example="rostra force-leave web-3 -prune",

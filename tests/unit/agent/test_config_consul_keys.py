@@ -333,3 +333,22 @@ def test_unusable_tagged_address_is_ignored_with_a_warning(key, value):
     config = of(nested(key, value).replace('"a":', '"a" ='))
     assert config.node_addresses == of("").node_addresses
     assert config.concerns[0].endswith("it is ignored")
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        *(
+            (f"tls.{block}.tls_ecdh_curves", "X25519MLKEM768")
+            for block in ("defaults", "https", "grpc", "internal_rpc")
+        ),
+        ("limits.http_max_request_body_size", 1 << 20),
+    ],
+)
+def test_keys_of_consul_2_1_are_named_as_unsupported(key, value):
+    (warning,) = of(nested(key, value)).warnings
+    assert key in warning
+
+
+def test_ai_block_of_a_service_is_named_as_unsupported():
+    assert "Consul Enterprise" in error_of('service { name = "a" ai { role = "ai-agent" } }')

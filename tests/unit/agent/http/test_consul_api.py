@@ -93,6 +93,7 @@ async def test_each_value_has_its_responses_and_both_count_them(agent):
     assert sum(one["Count"] for one in counts) == 2 * len(CASES)
     assert {one["Difference"] for one in counts} == {row.name for row in DIFFERENCES} - {
         "chain-ids",
+        "force-leave-alive",
         "read-ca-config",
         "route-timeouts",
     }
