@@ -89,6 +89,7 @@ GROUPS = {
     },
     "Other": {
         "completion": "Set up shell completion",
+        "openapi": "Print the OpenAPI description of the HTTP API",
         "version": "Print the version",
     },
 }

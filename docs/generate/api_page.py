@@ -2,7 +2,7 @@
 
 A route has its declaration (`Route` and `parameters` in agent/http) and the docstring of its handler: what it does, and
 after `Beyond Consul: ` what Consul lacks. MEANINGS describes the parameters. Permissions are traced in the code.
-The page only names the routes that are internal to Rostra's own programs.
+The page only names the routes that are internal to Rostra's own programs. `openapi/` uses the same sources.
 """
 
 from __future__ import annotations
@@ -138,6 +138,18 @@ def told(of: Callable[..., Any]) -> tuple[str, str]:
     return text.strip(), better[:1].upper() + better[1:]
 
 
+def described(route: Route) -> str:
+    """Return a route's description, without the sentences that only describe Consul."""
+    text, better = told(route.handler)
+    if "Consul" in better.replace("X-Consul", ""):
+        return f"{text} {_ABOUT_CONSUL.sub('', better).strip()}".strip()
+    return f"{text} Beyond Consul: {better}" if better else text
+
+
+def section_of(route: Route) -> str:
+    return "internal" if _INTERNAL.match(route.path) else _resource(route)
+
+
 def tables(routes: Iterable[Route]) -> str:
     """All that follows BEGIN."""
     routes = sorted(routes, key=lambda route: (_resource(route), route.path, route.method))
@@ -173,12 +185,7 @@ def _rows(routes: list[Route]) -> list[tuple[str, ...]]:
     """Return one row for all routes that have the same description and permissions."""
     groups: dict[tuple[str, str], list[Route]] = {}
     for route in routes:
-        text, better = told(route.handler)
-        if "Consul" in better.replace("X-Consul", ""):
-            text = f"{text} {_ABOUT_CONSUL.sub('', better).strip()}".strip()
-        elif better:
-            text += f" Beyond Consul: {better}"
-        groups.setdefault((text, _listed(permissions_of(route))), []).append(route)
+        groups.setdefault((described(route), _listed(permissions_of(route))), []).append(route)
     rows = []
     for (text, permissions), group in groups.items():
         common = frozenset.intersection(*map(_parameters, group))

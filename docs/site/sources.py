@@ -2,7 +2,7 @@
 
 The pages keep their paths, with three changes: the index becomes the home page and supplies the navigation, the CLI
 reference is generated with one page per command group, and each linked example file or directory gets a page that
-shows it.
+shows it. The OpenAPI description is rendered below its page.
 
 The repository has no CLI reference, so a page links a command to the section that explains `-h`, with the command as
 the link's text. In the site, such a link leads to the command's section.
@@ -10,6 +10,7 @@ the link's text. In the site, such a link leads to the command's section.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -17,6 +18,8 @@ import sys
 from pathlib import Path
 
 from docs.generate import cli_page
+from docs.generate.openapi import pages as openapi_pages
+from rostra.agent.api.openapi import FILE as DESCRIPTION
 
 REPO = Path(__file__).resolve().parents[2]
 _PATTERNS = ("[A-Z]*.md", "docs/**/*.md", "deploy/**/*.md", "bench/*.md")
@@ -27,6 +30,7 @@ _INDEX = Path("docs/README.md")
 _HOME = Path("index.md")
 _RECORDS = Path("docs/internals/adr/README.md")
 _CLI = Path("docs/reference/cli.md")
+_OPENAPI = Path("docs/reference/openapi.md")
 _PICTURES = Path("docs/pictures")
 #: The target of a relative link.
 _LINK = re.compile(r"\]\((?P<path>[\w./-]*)(?P<anchor>#[\w-]+)?\)")
@@ -52,12 +56,25 @@ class Site:
         self._split_cli_reference()
         for page in list(self._pages):
             self._rewrite_links(page)
+        self._add_openapi()
 
     def write(self, directory: Path) -> None:
         shutil.copytree(REPO / _PICTURES, directory / _PICTURES)
         for page, text in self._pages.items():
             (directory / page).parent.mkdir(parents=True, exist_ok=True)
             (directory / page).write_text(text)
+        shutil.copy(DESCRIPTION, directory / _OPENAPI.parent)
+
+    def _add_openapi(self) -> None:
+        document = json.loads(DESCRIPTION.read_text())
+        paths = {}
+        for name, text in openapi_pages.pages(document).items():
+            paths[name] = _OPENAPI.with_suffix("") / f"{name.lower().replace(' ', '-')}.md"
+            self._pages[paths[name]] = text
+        links = ", ".join(f"[{name}]({path.relative_to(_OPENAPI.parent)})" for name, path in paths.items())
+        self._pages[_OPENAPI] += f"\n## The description\n\n{document['info']['description']}\n\n"
+        self._pages[_OPENAPI] += f"Download {{download}}`{DESCRIPTION.name}`, or read its parts: {links}."
+        self._pages[_OPENAPI] += _toctree(paths)
 
     def _add_cli_reference(self) -> None:
         def to_section(link: re.Match[str]) -> str:

@@ -317,6 +317,7 @@ def test_every_route_declares_its_permissions() -> None:
         ("GET", "/v1/agent/version"),
         ("GET", "/v1/catalog/datacenters"),
         ("GET", "/v1/config/schema/{kind}"),
+        ("GET", "/v1/rostra/openapi.json"),
         # These give a constant response, and change nothing.
         ("GET", "/v1/internal/ui/metrics-proxy/{name}"),
     }

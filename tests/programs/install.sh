@@ -52,6 +52,9 @@ fi
 # Datadog's test agent and the tracing SDKs.
 pip_install "$prefix/python" $receivers/requirements.txt
 
+# The OpenAPI validator, client generator and fuzzer. They bring rich, which structlog would import in every agent.
+pip_install "$prefix/openapi" tests/programs/openapi-requirements.txt
+
 # oidc-provider and statsd.
 if ! cmp -s $receivers/package-lock.json $receivers/node_modules/.installed; then
     if command -v npm >/dev/null; then

@@ -63,7 +63,7 @@ class Client:
 class Site:
     """The programs use HTTPS at `address`. The test itself uses `api`: plain HTTP with the management token."""
 
-    def __init__(self, processes: Processes) -> None:
+    def __init__(self, processes: Processes, settings: Mapping[str, Any] | None = None) -> None:
         self.processes = processes
         self.directory = processes.directory
         self._programs: list[Process] = []
@@ -78,6 +78,7 @@ class Site:
         self.grpc_tls_port = free_port(HOST)
         self.address = f"{HOST}:{self.https_port}"
         config = {
+            **(settings or {}),
             "consul_api": "1.22",
             "encrypt": base64.b64encode(os.urandom(32)).decode(),
             "connect": {"enabled": True},

@@ -55,6 +55,7 @@ _OLD_PARSER = (
 )
 _INLINE_RULES_CHARS_MAX = 4096
 _PARSER = SideThreads(1, "ACL rules")
+_VARIABLES = Table(fields(types.TEXT, "name"))
 _POLICY = Table(fields(types.TEXT, "id name description rules"), fields(types.TEXTS, "datacenters"), SHOWN_FIELDS)
 
 
@@ -176,7 +177,7 @@ async def template(request: Request, agent: Agent) -> Response:
 async def preview_template(request: Request, agent: Agent) -> Response:
     """Renders a templated policy with the `Name` in the body."""
     template_name = request.params["name"]
-    name = read_body(request, Table(fields(types.TEXT, "name")), empty=True)["name"]
+    name = read_body(request, _VARIABLES, empty=True)["name"]
     if why := problem(template_name, name):
         raise BadRequest(f"Bad request: {why}")
     return json_response(policy_json(synthetic_policy(template_name, name)))

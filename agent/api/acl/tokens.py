@@ -89,6 +89,7 @@ _RESERVED = "00000000-0000-0000-0000-0000000000"
 _ONLY_HASHED = (
     "Only the hash of this token's secret is available. Replace the token, or update it once with its own SecretID"
 )
+_BOOTSTRAP = Table(fields(types.TEXT, "bootstrap_secret"))
 _TOKEN = Table(
     fields(types.TEXT, "accessor_id secret_id name description"),
     fields(types.SWITCH, "local"),
@@ -427,7 +428,7 @@ async def delete_token(request: Request, agent: Agent) -> Response:
 
 async def bootstrap(request: Request, agent: Agent) -> Response:
     """Creates the initial management token. It works only once, unless the bootstrap is reset."""
-    secret = read_body(request, Table(fields(types.TEXT, "bootstrap_secret")), empty=True)["bootstrap_secret"]
+    secret = read_body(request, _BOOTSTRAP, empty=True)["bootstrap_secret"]
     _check_chosen_ids("", secret)
     command = BootstrapAcls(str(uuid.uuid4()), secret or str(uuid.uuid4()))
     row = await write(agent.servers, command, request.caller)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.replay.described import mismatches
 from tests.replay.differences import ENTRIES, differences, entries, matches, problems
 from tests.replay.facts import Facts, Result, facts_of, is_success
 from tests.replay.recordings import ALL_SCENARIOS, INTERFACE, RECORDED, load, play, releases_of, target_of
@@ -70,6 +71,13 @@ def test_every_difference_from_a_release_has_its_entry(scenario: str) -> None:
         listed = [change for entry in applicable for change in entry.changes]
         wrong += [f"{version}: {line}" for line in problems(differences(load(scenario, version), played), listed)]
     assert not wrong, "\n".join([f"restore the released behaviour, or correct {ENTRIES}:", *wrong])
+    assert list(mismatches(scenario, played) if scenario != INTERFACE else ()) == [], "correct docs/generate/openapi/"
+
+
+@pytest.mark.parametrize("scenario", [name for name in ALL_SCENARIOS if name != INTERFACE])
+def test_recorded_responses_match_the_openapi_description(scenario: str) -> None:
+    found = {line for version in releases_of(scenario) for line in mismatches(scenario, load(scenario, version))}
+    assert sorted(found) == []
 
 
 def test_entries_have_a_reason_and_name_recordings_that_exist() -> None:

@@ -188,5 +188,6 @@ def test_agent_local_routes_ignore_the_datacenter():
         "/v1/internal/recovery-report",
         "/v1/internal/registration-problems",
         "/v1/operator/keyring",
+        "/v1/rostra/openapi.json",
     }
     assert {route.path for route in OF_THE_CLUSTER if route.path.startswith("/v1/agent/")} == served_by_servers
