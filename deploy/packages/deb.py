@@ -35,11 +35,13 @@ TEMPLATES = Environment(
 PYTHON = "python{}.{}".format(*sys.version_info)
 #: Values for the role's unit templates, which are the same on every host that installs the package.
 PLACES = {
-    "rostra_program": "/usr/bin/rostra",
-    "rostra_user": "rostra",
-    "rostra_group": "rostra",
-    "rostra_config_dir": "/etc/rostra.d",
-    "rostra_data_dir": "/var/lib/rostra",
+    "rostra_model": {
+        "program": "/usr/bin/rostra",
+        "user": "rostra",
+        "group": "rostra",
+        "config_dir": "/etc/rostra.d",
+        "data_dir": "/var/lib/rostra",
+    }
 }
 #: From this source tree: during a release, the installed rostra may be another commit.
 PINNED = runpy.run_path(str(HERE.parents[1] / "agent/xds/pinned.py"))

@@ -87,7 +87,7 @@ def test_errors_in_the_inventory_are_reported_once_before_any_change(bare: Ansib
         "intentions for API",
     ):
         assert said.count(problem) == 1, said
-    assert "'rostra_services'" in refusal(bare, rostra_services="web")
+    assert "rostra_services[0] must be a mapping" in refusal(bare, rostra_services="web")
     assert "gone-1.2.3.tar.gz is not on the controller" in refusal(bare, rostra_wheelhouse="gone-1.2.3.tar.gz")
     full = bare.play("site", "--limit=s1", "-e", "rostra_least_free_mb=1000000000")
     assert "but needs 1000000000 (rostra_least_free_mb)" in full.stdout, full.stdout

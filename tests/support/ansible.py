@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import subprocess
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from tests.support.processes import REPO
 from tests.support.waiting import PATIENCE
 
-PROGRAMS = Path(sys.executable).parent
+#: The directory with `ansible-playbook`. The variable selects another version of Ansible.
+PROGRAMS = Path(os.environ.get("ROSTRA_ANSIBLE_BIN") or Path(sys.executable).parent)
 IS_HERE = (PROGRAMS / "ansible-playbook").exists()
 Task = dict[str, Any]
+
+
+def plugin(name: str) -> ModuleType:
+    """Import a file of the collection, such as `module_utils.changes`, without Ansible's loader."""
+    if "collection_plugins" not in sys.modules:
+        sys.modules["collection_plugins"] = ModuleType("collection_plugins")
+        sys.modules["collection_plugins"].__path__ = [str(REPO / "deploy/ansible/plugins")]
+    return importlib.import_module(f"collection_plugins.{name}")
 
 
 class Ansible:
@@ -38,11 +49,13 @@ class Ansible:
             "ANSIBLE_NOCOLOR": "1",
             "ANSIBLE_PIPELINING": "True",
             "LC_ALL": "C.UTF-8",
-            "PATH": f"{PROGRAMS}:{os.environ['PATH']}",
+            "PATH": f"{PROGRAMS}:{Path(sys.executable).parent}:{os.environ['PATH']}",
         }
         return subprocess.run(
             [str(PROGRAMS / program), *map(str, words)],
             env={**clean, **settings, **env},
+            cwd=self.directory,
+            stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             timeout=60 * PATIENCE,

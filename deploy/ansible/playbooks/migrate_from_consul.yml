@@ -40,10 +40,10 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: take_over.yml
-      when: rostra_takes_over | default(false) | bool and not rostra_was_consul_server
+      when: rostra_model.takes_over and not rostra_was_consul_server
 
     - name: Replace Consul's servers
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: take_over.yml
-      when: rostra_takes_over | default(false) | bool and rostra_was_consul_server
+      when: rostra_model.takes_over and rostra_was_consul_server

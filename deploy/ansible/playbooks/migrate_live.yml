@@ -6,6 +6,13 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
+    - name: Validate the sites
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: sites.yml
+      vars:
+        rostra_needs_one_site: true
+
     - name: Check every host, and run the cluster's command
       ansible.builtin.include_role:
         name: rostra.rostra.rostra

@@ -4,6 +4,11 @@
   become: true
   gather_facts: false
   tasks:
+    - name: Read the variables
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: inventory.yml
+
     - name: Read the clients' cluster CA
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
@@ -41,7 +46,7 @@
     - name: Join the cluster
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_server
-      when: not ansible_check_mode and not rostra_rebuild_preview | default(false) | bool
+      when: not ansible_check_mode and not rostra_model.rebuild_preview
 
 - name: Restore the agent tokens that are newer than the snapshot
   hosts: rostra_agents:!rostra_servers
@@ -53,7 +58,7 @@
         name: rostra.rostra.rostra
         tasks_from: reconnected.yml
       when:
-        - not ansible_check_mode and not rostra_rebuild_preview | default(false) | bool
+        - not ansible_check_mode and not rostra_model.rebuild_preview
         - rostra_trusted_cas | default([]) | length > 0
 
 - name: Summarize the run

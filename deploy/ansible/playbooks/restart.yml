@@ -5,6 +5,11 @@
   become: true
   gather_facts: false
   tasks:
+    - name: Read the variables
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: inventory.yml
+
     - name: Group the hosts by the result of their last restart
       ansible.builtin.import_role:
         name: rostra.rostra.rostra

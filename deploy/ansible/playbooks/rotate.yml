@@ -19,6 +19,11 @@
   become: true
   gather_facts: false
   tasks:
+    - name: Read the variables
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: inventory.yml
+
     - name: Rotate the agent token
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
@@ -28,7 +33,7 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: rotate_dns_token.yml
-      when: rostra_datacenters | default([]) | length > 0
+      when: rostra_model.has_sites
 
     - name: Check for the backup timer
       ansible.builtin.stat:
@@ -47,7 +52,7 @@
         name: rostra.rostra.rostra_monitoring
       vars:
         rostra_renews_tokens: true
-      when: rostra_monitoring | default(false)
+      when: rostra_model.monitoring
 
 - name: Rotate the management token
   hosts: rostra_servers

@@ -8,6 +8,8 @@
       ansible.builtin.import_role:
         name: rostra.rostra.rostra
         tasks_from: validate.yml
+      vars:
+        rostra_writes_content: true
 
     - name: Install and configure
       ansible.builtin.import_role:
@@ -28,24 +30,24 @@
     - name: Bootstrap or join the cluster
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_server
-      when: rostra_is_prepared is defined and not rostra_follows_primary # a check ends before, on a new host
+      when: rostra_is_prepared is defined and not rostra_model.is_follower # a check ends before, on a new host
 
     - name: Bootstrap or join the sites that follow the primary
       ansible.builtin.include_role:
         name: rostra.rostra.rostra_server
-      when: rostra_is_prepared is defined and rostra_follows_primary
+      when: rostra_is_prepared is defined and rostra_model.is_follower
 
     - name: Link the sites
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: links.yml
-      when: rostra_is_prepared is defined and rostra_datacenters | default([]) | length > 1
+      when: rostra_is_prepared is defined and rostra_model.datacenters | length > 1
 
     - name: Set the lifetime of leaf certificates # before the clients request theirs
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: leaf_ttl.yml
-      when: rostra_is_prepared is defined and rostra_leaf_cert_ttl | default('', true) | length > 0
+      when: rostra_is_prepared is defined and rostra_model.leaf_cert_ttl | length > 0
 
 # The servers take part, because Ansible would end the whole run if all hosts of a play failed.
 - name: Start the client agents, and configure DNS forwarding and Prometheus
@@ -63,7 +65,7 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: site_extras.yml
-      when: rostra_is_prepared is defined and (rostra_follows_primary or rostra_dns_state is defined or rostra_monitoring | default(false))
+      when: rostra_is_prepared is defined and (rostra_model.is_follower or rostra_model.dns_state | length > 0 or rostra_model.monitoring)
 
 - name: Apply the cluster-wide configuration
   hosts: rostra_servers
@@ -83,7 +85,7 @@
       when:
         - rostra_is_prepared is defined
         - rostra_is_operator_host
-        - rostra_recovery_key_dir | default('.') | length > 0
+        - rostra_model.recovery_key_dir | length > 0
 
 - name: Summarize the run
   hosts: rostra_servers:rostra_agents

@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import zipfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,12 +13,13 @@ from typing import Any
 
 from rostra.wire.feature_level import LEVEL
 from tests.lab import hosts
+from tests.support.ansible import PROGRAMS
 from tests.support.lab.builds import built
 from tests.support.processes import REPO
 from tests.support.releases import COMMITS
 from tests.support.waiting import PATIENCE
 
-ANSIBLE = Path(sys.executable).parent
+ANSIBLE = PROGRAMS
 #: The release whose collection is compared with this one.
 RELEASED = "0.5.0.dev1"
 TREES = Path(os.environ.get("ROSTRA_LAB", REPO / "build" / "lab"))
@@ -59,7 +59,7 @@ class Ansible:
         file.write_text(json.dumps(self.inventory))
         ssh = "-o ControlMaster=auto -o ControlPersist=30 -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
         env = {
-            **{name: value for name, value in os.environ.items() if not name.startswith(("ANSIBLE_", "PYTHON"))},
+            **{name: value for name, value in os.environ.items() if not name.startswith(("ANSIBLE_", "PYTHON", "PWD"))},
             "ANSIBLE_COLLECTIONS_PATH": str(self.lab.directory / "collections"),
             "ANSIBLE_HOST_KEY_CHECKING": "False",
             "ANSIBLE_PIPELINING": "True",
@@ -72,7 +72,6 @@ class Ansible:
             "ANSIBLE_HOME": str(self.lab.directory / "ansible"),
             "ANSIBLE_NOCOLOR": "1",
             "LC_ALL": "C.UTF-8",
-            "PWD": str(self.lab.directory),
         }
         play = name if "/" in name else f"rostra.rostra.{name}"
         return subprocess.Popen(

@@ -52,6 +52,7 @@ from ansible.errors import AnsibleLookupError
 from ansible.plugins.lookup import LookupBase
 from ansible.utils.display import Display
 from ansible_collections.rostra.rostra.plugins.module_utils.api import asking_with
+from ansible_collections.rostra.rostra.plugins.module_utils.shapes import key_name
 
 
 class LookupModule(LookupBase):
@@ -60,7 +61,11 @@ class LookupModule(LookupBase):
         recurse = self.get_option("recurse")
         default = self.get_option("default")
         found = []
-        for key in terms:
+        for term in terms:
+            try:
+                key = key_name(term)
+            except ValueError as error:
+                raise AnsibleLookupError(str(error)) from None
             with asking_with(self.get_option, f"key {key}", AnsibleLookupError, warn=Display().warning) as api:
                 rows = api.ask("GET", ["kv", *key.split("/")], query={"recurse": ""} if recurse else None) or []
             values = {row["Key"]: base64.b64decode(row["Value"] or "").decode(errors="replace") for row in rows}

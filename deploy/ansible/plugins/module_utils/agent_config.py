@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from .shapes import as_list, field
+
 #: {key: its block} of the switches that are on for a new host. Older releases refuse some of them.
 NEW_HOST_SWITCHES = {"mesh": "offline_start", "http": "offline_start", "replace_forwarded_headers": "proxy"}
 NEW_SITE_RECONNECT_TIMEOUT = "168h"
@@ -38,9 +40,9 @@ def compose(wanted: Mapping[str, Any], kept: Mapping[str, Any], unsupported: Col
         chosen = wanted["switches"].get(key)
         value = kept[key] if chosen is None else chosen
         if value is not None and key not in unsupported:
-            config = _merged(config, {block: {key: value}})
+            config = merged(config, {block: {key: value}})
     if wanted["key_prefixes"] and "http" not in unsupported:
-        config = _merged(config, {"offline_start": {"key_prefixes": wanted["key_prefixes"]}})
+        config = merged(config, {"offline_start": {"key_prefixes": wanted["key_prefixes"]}})
     # A new server copies the timeout, or its absence, from the existing servers.
     timeouts = [one["reconnect_timeout"] for one in (kept, *wanted["kept_by_servers"]) if "reconnect_timeout" in one]
     timeout = timeouts[0] if timeouts else NEW_SITE_RECONNECT_TIMEOUT
@@ -48,15 +50,25 @@ def compose(wanted: Mapping[str, Any], kept: Mapping[str, Any], unsupported: Col
         config = {**config, "reconnect_timeout": timeout}
     if held_level:
         config = {**config, "max_feature_level": held_level}
-    return json.dumps(_merged(config, wanted["overrides"]), indent=4, sort_keys=True) + "\n"
+    return json.dumps(merged(config, wanted["overrides"]), indent=4, sort_keys=True) + "\n"
 
 
-def _merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    merged = dict(base)
+def definition_ids(config: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Return the IDs of a configuration's `services` and `checks`."""
+    return {
+        kind: [
+            str(field(one, "id") or field(one, "name")) for one in as_list(config.get(kind)) if isinstance(one, dict)
+        ]
+        for kind in ("services", "checks")
+    }
+
+
+def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    result = dict(base)
     for key, value in changes.items():
         are_blocks = isinstance(value, Mapping) and isinstance(base.get(key), Mapping)
-        merged[key] = _merged(base[key], value) if are_blocks else value
-    return merged
+        result[key] = merged(base[key], value) if are_blocks else value
+    return result
 
 
 def _at(value: Any, *keys: str) -> Any:

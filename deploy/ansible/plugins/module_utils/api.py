@@ -196,15 +196,25 @@ def accessor_of(api, secret):
         return None
 
 
+def differing(before, after):
+    """Return the names of the objects that differ."""
+    return [name for name in {**before, **after} if before.get(name) != after.get(name)]
+
+
 def settle(module, before, after, write, result=None):
     """Call `write(name, wanted)` for each object that differs between `before` and `after`, and exit the module.
 
     `wanted` is None for an object to delete. `write` may add to `result`. In check mode nothing is written.
     """
-    names = [name for name in {**before, **after} if before.get(name) != after.get(name)]
     if not module.check_mode:
-        for name in names:
+        for name in differing(before, after):
             write(name, after.get(name))
+    finish(module, before, after, result)
+
+
+def finish(module, before, after, result=None):
+    """Exit the module with the names and the diff of the objects that differ."""
+    names = differing(before, after)
     changes = {
         when: {name: all_[name] for name in names if name in all_}
         for when, all_ in (("before", before), ("after", after))

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 _SECRET = re.compile(r"token|encrypt|secret|passw|auth|key|://[^/\s]*@", re.IGNORECASE)
 _NAME = re.compile(r"(name|\.id)$", re.IGNORECASE)
+HIDDEN = "(hidden)"
 
 
-def changes(before: object, after: object) -> list[str]:
+def changes(before: object, after: object, vault_values: Collection[str] | None = None) -> list[str]:
+    """Return a line for each value that was removed or added.
+
+    `vault_values` is None unless the run uses Ansible Vault. If it does, no previous value is shown, because it may
+    have come from there.
+    """
     old = dict(_values(_parsed(before), ""))
     new = dict(_values(_parsed(after), ""))
     lines = []
@@ -19,8 +25,30 @@ def changes(before: object, after: object) -> list[str]:
             continue
         sides = [(sign, side[path]) for sign, side in (("-", old), ("+", new)) if path in side]
         is_secret = any(_SECRET.search(path if _NAME.search(path) else f"{path} {text}") for sign, text in sides)
-        lines += [f"{sign} {path} = {'(hidden)' if is_secret else text}" for sign, text in sides]
+        for sign, text in sides:
+            is_of_vault = vault_values is not None and (sign == "-" or redacted(text, vault_values) != text)
+            lines.append(f"{sign} {path} = {HIDDEN if is_secret or is_of_vault else text}")
     return lines
+
+
+def redacted(text: str, vault_values: Collection[str] | None) -> str:
+    """Return a text without these values, in each form that a diff or an error message may give them."""
+    forms = set()
+    for value in vault_values or ():
+        found = {value, " ".join(value.split()), repr(value)[1:-1]}
+        for _depth in range(2):  # a key's value may be JSON itself
+            found |= {json.dumps(one, ensure_ascii=escapes)[1:-1] for one in found for escapes in (True, False)}
+        forms |= found
+    for form in sorted((form for form in forms if form and form in text), key=len, reverse=True):
+        text = re.sub(rf"(?<![^\W_]){re.escape(form)}(?![^\W_])", HIDDEN, text)
+    return text
+
+
+def redacted_diff(diff: str, vault_values: Collection[str] | None) -> str:
+    """Return a unified diff of JSON without the values that `changes` would hide because of Ansible Vault."""
+    if vault_values is None:
+        return diff
+    return redacted(re.sub(r'(?m)^(- +(?:"[^"]*": )?)(?!"[^"]*": )["\d].*$', rf"\1{HIDDEN}", diff), vault_values)
 
 
 def _parsed(document: object) -> object:

@@ -70,13 +70,8 @@ names:
 """
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.rostra.rostra.plugins.module_utils.api import (
-    ARGUMENTS,
-    PRESENT_OR_ABSENT,
-    asking,
-    settle,
-    text_of,
-)
+from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, PRESENT_OR_ABSENT, asking, settle
+from ansible_collections.rostra.rostra.plugins.module_utils.policies import plan_policies
 
 
 def main():
@@ -96,30 +91,9 @@ def main():
         supports_check_mode=True,
     )
     given = module.params
-    mark = given["description"] if given["owner"] is None else f"of {given['owner']}"
     rules = {given["name"]: given["rules"]} if given["name"] is not None else given["policies"]
     with asking(module, f"policy {given['name']}" if given["name"] else "policies") as api:
-        ids = {}
-        for one in api.ask("GET", ["acl", "policies"]):
-            if one["Name"] in rules or (given["owner"] and one["Description"] == mark):
-                ids[one["Name"]] = one["ID"]
-        found = {name: api.ask("GET", ["acl", "policy", id_]) for name, id_ in ids.items()}
-        before = {name: {"Description": one["Description"], "Rules": one["Rules"]} for name, one in found.items()}
-        after = {}
-        if given["state"] == "present":
-            for name, text in rules.items():
-                asked = {"Description": mark, "Rules": None if text is None else text_of(text)}
-                now = before.get(name, {"Description": "", "Rules": ""})
-                after[name] = {**now, **{field: value for field, value in asked.items() if value is not None}}
-
-        def write(name, wanted):
-            path = ["acl", "policy", *([ids[name]] if name in ids else [])]
-            if wanted is None:
-                api.ask("DELETE", path)
-            else:
-                api.ask("PUT", path, {**found.get(name, {}), "Name": name, **wanted})
-
-        settle(module, before, after, write)
+        settle(module, *plan_policies(api, rules, given["owner"], given["description"], given["state"] == "present"))
 
 
 if __name__ == "__main__":

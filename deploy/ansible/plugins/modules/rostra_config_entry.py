@@ -42,14 +42,9 @@ EXAMPLES = r"""
     token_file: /etc/rostra/management-token
 """
 
-import json
-import os
-import tempfile
-
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, Refused, asking, cli_environment
-
-DIFFERS = 2  # exit status of `rostra config diff`
+from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, asking
+from ansible_collections.rostra.rostra.plugins.module_utils.entries import run_config
 
 
 def main():
@@ -61,26 +56,12 @@ def main():
         },
         supports_check_mode=True,
     )
-    entries, owner, ca_file = (module.params[name] for name in ("entries", "owner", "ca_file"))
-    words = [module.get_bin_path("rostra", required=True), "config", "diff" if module.check_mode else "apply"]
-    words += ["-prune", f"-owner={owner}", *([] if entries else ["-force"])]
-    words += [f"-ca-file={ca_file}"] if ca_file else []
-    with asking(module, "configuration entries") as api, tempfile.TemporaryDirectory() as directory:
-        api.ask("GET", ["config", "mesh"])  # waits for an agent that starts, and for a leader
-        for number, entry in enumerate(entries):
-            with open(os.path.join(directory, f"entries[{number}].json"), "w", encoding="utf-8") as file:
-                json.dump(entry, file)
-        status, said, remarks = module.run_command(
-            [*words, f"-http-addr={api.address}", directory],
-            environ_update=cli_environment(api.token),
-            expand_user_and_vars=False,
-        )
-        if status not in (0, DIFFERS):
-            raise Refused(0, remarks.replace(directory + os.sep, ""))
-    for remark in remarks.splitlines():
-        module.warn(remark.removeprefix("Warning: "))
-    changes = [line for line in said.splitlines(keepends=True) if line[0] in "+-@ "]
-    module.exit_json(changed=bool(changes), diff={"prepared": "".join(changes)})
+    command = "diff" if module.check_mode else "apply"
+    with asking(module, "configuration entries") as api:
+        diff, warnings = run_config(module, api, command, module.params["owner"], module.params["entries"])
+    for warning in warnings:
+        module.warn(warning)
+    module.exit_json(changed=bool(diff), diff={"prepared": diff})
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ author:
   - The authors of Rostra (@rostra)
 options:
   installation:
-    description: The role's variable C(rostra_installation).
+    description: The model's C(installation).
     type: dict
     required: true
   config:
@@ -45,7 +45,7 @@ options:
 EXAMPLES = r"""
 - name: Write the configuration
   rostra.rostra.rostra_configure:
-    installation: "{{ rostra_installation }}"
+    installation: "{{ rostra_model.installation }}"
     config: "{{ rostra_agent_config | to_json }}"
 """
 
@@ -78,7 +78,7 @@ from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import 
     compose,
     kept_settings,
 )
-from ansible_collections.rostra.rostra.plugins.module_utils.changes import changes
+from ansible_collections.rostra.rostra.plugins.module_utils.changes import changes, redacted
 from ansible_collections.rostra.rostra.plugins.module_utils.host_files import Access, HostFiles, read_text
 
 UNITS = Path("/etc/systemd/system")
@@ -137,8 +137,10 @@ def write_config(module: AnsibleModule, files: HostFiles, held_level: int) -> di
         unsupported = unsupported_switches(module)
         text = compose(wanted, kept, unsupported, held_level)
     if text != before and (errors := config_errors(module, text)):
+        errors = redacted(errors, wanted["vault_values"])
         module.fail_json(msg=f"the inventory's settings are invalid, so {path} was not changed: {errors}")
-    summary = "\n".join(changes(read_text(config_dir / "rostra.json") or "", text)) or "no setting has changed"
+    lines = changes(read_text(config_dir / "rostra.json") or "", text, wanted["vault_values"])
+    summary = "\n".join(lines) or "no setting has changed"
     files.file(path, text, Access(0o640, "root", installation["group"]), summary=summary)
     return {"config_changed": text != before, "unsupported": unsupported}
 

@@ -17,11 +17,15 @@ options:
     type: str
     required: true
   installation:
-    description: The role's variable C(rostra_installation).
+    description: The model's C(installation).
     type: dict
     required: true
   envoy_package:
     description: The file name of the wanted Debian package of Envoy, or nothing.
+    type: str
+    required: true
+  address:
+    description: The address at which the node will listen.
     type: str
     required: true
   server:
@@ -34,8 +38,9 @@ EXAMPLES = r"""
 - name: Inspect the host
   rostra.rostra.rostra_host_info:
     python: ""
-    installation: "{{ rostra_installation }}"
+    installation: "{{ rostra_model.installation }}"
     envoy_package: ""
+    address: 10.0.0.11
     server: false
 """
 
@@ -46,19 +51,22 @@ host:
   type: dict
 """
 
+import errno
 import hashlib
+import ipaddress
 import json
 import os
 import platform
 import re
 import shutil
+import socket
 import stat
 from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import kept_settings
-from ansible_collections.rostra.rostra.plugins.module_utils.host_files import HostFiles
+from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import definition_ids, kept_settings
+from ansible_collections.rostra.rostra.plugins.module_utils.host_files import HostFiles, link_target
 from ansible_collections.rostra.rostra.plugins.module_utils.installation import Installation
 
 PYTHONS = ("/usr/bin/python3", "python3.14", "python3.13", "python3.12", "python3.11", "python3")
@@ -81,11 +89,12 @@ print(json.dumps({
     "missing": [name for name in sys.argv[1:] if not importlib.util.find_spec("_" + name)],
 }))
 """
-EXPIRY = """
+CERTIFICATE = """
 import sys, time
 from cryptography import x509
 certificate = x509.load_pem_x509_certificate(open(sys.argv[1], "rb").read(65536))
 print("expired" if certificate.not_valid_after_utc.timestamp() < time.time() else "valid")
+print(certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value)
 """
 
 
@@ -187,13 +196,48 @@ def anchors(data_dir: Path) -> list[str]:
     return [hashlib.sha256(pem.strip().encode()).hexdigest() for pem in certificates]
 
 
-def certificate_state(module: AnsibleModule, file: Path, python: str) -> str:
-    """Return "missing", "expired" or "valid". A damaged file counts as valid, because the agent reports it."""
+def certificate(module: AnsibleModule, file: Path, python: str) -> dict[str, str]:
+    """Return the node certificate's name, and whether it is "missing", "expired" or "valid".
+
+    A damaged file counts as valid and has no name, because the agent reports it.
+    """
     if not file.exists():
-        return "missing"
-    if os.path.exists(python) and module.run_command([python, "-IBc", EXPIRY, str(file)])[1].strip() == "expired":
-        return "expired"
-    return "valid"
+        return {"certificate": "missing", "certified_name": ""}
+    words = module.run_command([python, "-IBc", CERTIFICATE, str(file)])[1].split() if os.path.exists(python) else []
+    validity, name = words if len(words) == 2 else ("valid", "")
+    return {"certificate": validity, "certified_name": name}
+
+
+def configured(config_dir: Path) -> dict[str, Any]:
+    """Return the settings of the previous run that the preflight compares. They include no secret."""
+    try:
+        config = dict(json.loads(read(config_dir / "rostra.json")))
+    except (ValueError, TypeError):
+        return {}
+    names = ("datacenter", "data_dir", "bind_addr", "retry_join", "max_feature_level", "server")
+    found = {name: config[name] for name in names if name in config}
+    found["has_data"] = os.path.exists(f"{config.get('data_dir')}/node-id")
+    return {**found, **definition_ids(config)}
+
+
+def owner_of(path: Path) -> str:
+    """Return the name of a file's owner, or "" if the file or the user does not exist."""
+    try:
+        return path.owner()
+    except (OSError, KeyError):
+        return ""
+
+
+def lacks_address(address: str) -> bool:
+    """Return whether this is an IP address at which the host cannot listen."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
+            probe.bind((str(ipaddress.ip_address(address)), 0))
+    except ValueError:
+        return False
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
 
 
 def needs_envoy_package(module: AnsibleModule) -> bool:
@@ -227,7 +271,11 @@ def state(module: AnsibleModule) -> dict[str, Any]:
         **needs,
         "needs_installation": bool(pending.diffs) or any(needs.values()),
         "anchors": anchors(data_dir),
-        "certificate": certificate_state(module, data_dir / "tls/issued.pem", wanted["python"]),
+        **certificate(module, data_dir / "tls/issued.pem", wanted["python"]),
+        "configured": configured(config_dir),
+        "data_owner": owner_of(data_dir / "tls/node.key"),
+        "lacks_address": lacks_address(module.params["address"]),
+        "active_version": link_target(installation.directory / "current") or "",
         "kept_settings": kept_settings(config_dir, data_dir),
         "imported_services": imported_services(config_dir),
         "free_mb": shutil.disk_usage(nearest_existing(data_dir)).free // 2**20,
@@ -244,7 +292,7 @@ def state(module: AnsibleModule) -> dict[str, Any]:
 
 
 def main() -> None:
-    types = {"python": "str", "installation": "dict", "envoy_package": "str", "server": "bool"}
+    types = {"python": "str", "installation": "dict", "envoy_package": "str", "address": "str", "server": "bool"}
     options = {name: {"type": kind, "required": True} for name, kind in types.items()}
     module = AnsibleModule(argument_spec=options, supports_check_mode=True)
     found = state(module)

@@ -13,19 +13,19 @@ author:
   - The authors of Rostra (@rostra)
 options:
   installation:
-    description: The role's variable C(rostra_installation).
+    description: The model's C(installation).
     type: dict
     required: true
   source:
-    description: The result of the filter C(rostra_wheelhouse), if the host needs an archive.
+    description: The preflight's C(choice), if the host needs an archive.
     type: dict
 """
 
 EXAMPLES = r"""
 - name: Install Rostra
   rostra.rostra.rostra_install:
-    installation: "{{ rostra_installation }}"
-    source: "{{ rostra_choice }}"
+    installation: "{{ rostra_model.installation }}"
+    source: "{{ rostra_preflight.choice }}"
 """
 
 RETURN = r""""""

@@ -9,16 +9,17 @@ short_description: Create, update and delete intentions
 version_added: 0.2.0
 description:
   - Intentions decide which services may connect. A deny also closes open connections.
+  - A caller whose result is the same before and after the task never sees another result during it.
   - A warning names each deny or L7 intention that is replaced, deleted, or overridden by a new allow.
 author:
   - The authors of Rostra (@rostra)
 options:
   source:
-    description: The service that connects, or V(*) for all.
-    type: str
+    description: The service that connects, or V(*) for all. A list means one intention for each.
+    type: raw
   destination:
-    description: The service that it connects to, or V(*) for all.
-    type: str
+    description: The service that it connects to, or V(*) for all. A list means one intention for each.
+    type: raw
   action:
     description: Whether to allow or deny the connection.
     type: str
@@ -40,11 +41,11 @@ options:
     suboptions:
       source:
         description: As O(source).
-        type: str
+        type: raw
         required: true
       destination:
         description: As O(destination).
-        type: str
+        type: raw
         required: true
       action:
         description: As O(action).
@@ -114,43 +115,16 @@ names:
 """
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, PRESENT_OR_ABSENT, asking, settle
+from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, PRESENT_OR_ABSENT, asking, finish
+from ansible_collections.rostra.rostra.plugins.module_utils.intentions import expanded, plan_intentions
+from ansible_collections.rostra.rostra.plugins.module_utils.transaction import write_together
 
-#: The key in `Meta` that tells the owner's deny from another writer's. The write of an entry keeps all of `Meta`.
-OWN_ACTION = "owner-action"
-PAIR = {"source": {"type": "str"}, "destination": {"type": "str"}}
+PAIR = {"source": {"type": "raw"}, "destination": {"type": "raw"}}
 ABOUT = {
     "action": {"type": "str", "choices": ["allow", "deny"], "default": "allow"},
     "description": {"type": "str", "default": ""},
     "state": PRESENT_OR_ABSENT,
 }
-
-
-def source_of(intention):
-    """Return an intention's source, as peer:SITE/SERVICE if it is at another site."""
-    site = intention.get("SourcePeer")
-    name = intention["SourceName"]
-    return f"peer:{site}/{name}" if site else name
-
-
-def ended_denies(found, before, after):
-    """Name each deny or L7 intention that the change from `before` to `after` ends, for one caller or all."""
-    denies = {
-        name: f"the L7 rules of {name}" if one.get("Permissions") else f"the deny {name}"
-        for name, one in found.items()
-        if one.get("Action") != "allow" and "rostra-local-deny" not in (one.get("Meta") or {})
-    }
-    for name in before:
-        if name in denies and name not in after:
-            yield f"this removes {denies[name]}"
-    for name in (name for name, one in after.items() if one["Action"] == "allow"):
-        source, destination = name.split(" => ", 1)
-        if name in denies:
-            yield f"this replaces {denies[name]}"
-        elif name not in found:
-            for wider in dict.fromkeys((f"* => {destination}", f"{source} => *", "* => *")):
-                if wider in denies and wider not in before:  # the caller knows of the denies that it manages
-                    yield f"the new allow {name} overrides {denies[wider]}"
 
 
 def main():
@@ -174,52 +148,17 @@ def main():
         required_by={"owner": "intentions"},
         supports_check_mode=True,
     )
-    owner = module.params["owner"]
-    mark = {"owner": owner} if owner else {}
-    kept = {name.lower() for name in module.params["keep_destinations"]}
-    wanted = {}
-    for one in module.params["intentions"] or ([module.params] if module.params["source"] else []):
-        name = f"{one['source']} => {one['destination']}"
-        if name in wanted:
-            module.fail_json(msg=f"intentions lists {name} twice: remove one")
-        wanted[name] = one
-    with asking(module, " ".join(["intention", *wanted][:2]) if len(wanted) == 1 else "intentions") as api:
-        found = {
-            f"{source_of(one)} => {one['DestinationName']}": one for one in api.ask("GET", ["connect", "intentions"])
-        }
-        before = {}
-        after = {}
-        for name, one in found.items():
-            meta = one.get("Meta") or {}
-            is_owned = module.params["prune_peers"] if one.get("SourcePeer") else owner and meta.get("owner") == owner
-            is_pruned = is_owned and name not in wanted and one["DestinationName"].lower() not in kept
-            if (
-                is_pruned
-                and not one.get("SourcePeer")
-                and one.get("Action") not in ("allow", meta.get(OWN_ACTION, "allow"))
-            ):
-                module.warn(f"{name} is kept, because {owner} did not write its deny: use `rostra intention delete`")
-            elif is_pruned or name in wanted:
-                before[name] = {"Action": one.get("Action", ""), "Description": one["Description"], "Meta": meta}
-        for name, one in wanted.items():
-            if one["state"] == "present":
-                meta = {**before.get(name, {}).get("Meta", {}), **({} if name.startswith("peer:") else mark)}
-                meta.pop(OWN_ACTION, None)
-                if owner and "owner" in meta and one["action"] == "deny":
-                    meta[OWN_ACTION] = "deny"
-                after[name] = {"Action": one["action"], "Description": one["description"], "Meta": meta}
-        for warning in ended_denies(found, before, after):
-            module.warn(warning)
-
-        def write(name, asked):
-            one = wanted.get(name) or {
-                "source": source_of(found[name]),
-                "destination": found[name]["DestinationName"],
-            }
-            pair = {side: one[side] for side in PAIR}
-            api.ask("PUT" if asked else "DELETE", ["connect", "intentions", "exact"], asked, query=pair)
-
-        settle(module, before, after, write)
+    given = module.params
+    try:
+        wanted = expanded(given["intentions"] or ([given] if given["source"] else []))
+    except ValueError as error:
+        module.fail_json(msg=str(error))
+    with asking(module, f"intention {next(iter(wanted))}" if len(wanted) == 1 else "intentions") as api:
+        ownership = {name: given[name] for name in ("owner", "prune_peers", "keep_destinations")}
+        plan = plan_intentions(api.ask("GET", ["connect", "intentions"]), wanted, module.warn, **ownership)
+        if not module.check_mode:
+            write_together(api, plan, {}, module.warn)
+    finish(module, *plan.named())
 
 
 if __name__ == "__main__":

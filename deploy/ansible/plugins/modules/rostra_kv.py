@@ -14,7 +14,7 @@ author:
   - The authors of Rostra (@rostra)
 options:
   key:
-    description: The key.
+    description: The key. A leading slash is dropped.
     type: str
   value:
     description: Its value. A string is written as it is, and anything else as JSON.
@@ -79,42 +79,11 @@ names:
   elements: str
 """
 
-import base64
-import json
-import zlib
-
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.rostra.rostra.plugins.module_utils.api import (
-    ARGUMENTS,
-    PRESENT_OR_ABSENT,
-    asking,
-    settle,
-    text_of,
-)
+from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, PRESENT_OR_ABSENT, asking, settle
 from ansible_collections.rostra.rostra.plugins.module_utils.changes import changes
-
-
-def read(api, key):
-    """Return a key's value as text. Invalid UTF-8 is decoded so that it equals no value that a task could set."""
-    rows = api.ask("GET", ["kv", *key.split("/")])
-    return base64.b64decode(rows[0]["Value"] or "").decode(errors="surrogateescape") if rows else None
-
-
-def is_marked(api, key, mark):
-    """Return whether a key carries the owner's mark, so that adding a name to an owner's list cannot delete it."""
-    rows = api.ask("GET", ["kv", *key.split("/")])
-    return bool(rows) and rows[0]["Flags"] == mark
-
-
-def owned(text):
-    """Return the keys in an owner's list."""
-    try:
-        found = json.loads(text or "[]")
-    except ValueError:
-        found = None
-    if not isinstance(found, list) or not all(isinstance(key, str) for key in found):
-        raise ValueError("is not a list of keys: choose another owner, or delete that key")
-    return found
+from ansible_collections.rostra.rostra.plugins.module_utils.keys import plan_keys
+from ansible_collections.rostra.rostra.plugins.module_utils.shapes import key_name
 
 
 def main():
@@ -134,36 +103,18 @@ def main():
         supports_check_mode=True,
     )
     given = module.params
-    owner = given["owner"]
     is_present = given["state"] == "present"
     wanted = {given["key"]: given["value"]} if given["key"] is not None else given["values"]
+    try:
+        wanted = {key_name(key): value for key, value in wanted.items()}
+    except ValueError as error:
+        module.fail_json(msg=str(error))
     if "" in wanted or (is_present and None in wanted.values()):
         module.fail_json(
             msg="each key needs a name" if "" in wanted else "a key needs a value: give one, or state=absent"
         )
-    after = {key: text_of(value) for key, value in wanted.items()} if is_present else {}
-    names = list(wanted)
-    mark = zlib.crc32(owner.encode()) if owner else 0
     with asking(module, f"key {given['key']}" if given["key"] else "keys") as api:
-        if owner:
-            if after:  # the list comes last: the next run repairs one that was interrupted
-                after[owner] = json.dumps(sorted(after))
-            try:
-                names = [*names, *(key for key in owned(read(api, owner)) if is_marked(api, key, mark)), owner]
-            except ValueError as e:
-                module.fail_json(msg=f"key {owner}: {e}")
-        before = {key: value for key in dict.fromkeys(names) if (value := read(api, key)) is not None}
-        for key in before.keys() & after.keys() if owner else ():
-            if not is_marked(api, key, mark):
-                before[key] += " (not of this owner yet)"
-
-        def write(key, value):
-            path = ["kv", *key.split("/")]
-            if value is None:
-                api.ask("DELETE", path)
-            else:
-                api.ask("PUT", path, value.encode(errors="surrogateescape"), query={"flags": mark})
-
+        before, after, write = plan_keys(api, wanted, given["owner"], is_present)
         masked = {"diff": {"prepared": "".join(f"{line}\n" for line in changes(before, after))}}
         settle(module, before, after, write, masked if given["masked_diff"] else None)
 

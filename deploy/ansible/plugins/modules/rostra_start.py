@@ -13,7 +13,7 @@ author:
   - The authors of Rostra (@rostra)
 options:
   installation:
-    description: The role's variable C(rostra_installation).
+    description: The model's C(installation).
     type: dict
     required: true
   host:
@@ -37,7 +37,7 @@ options:
 EXAMPLES = r"""
 - name: Start the agent
   rostra.rostra.rostra_start:
-    installation: "{{ rostra_installation }}"
+    installation: "{{ rostra_model.installation }}"
     host: web-1
     units: [rostra.service]
 """

@@ -85,7 +85,8 @@ rostra_data_dir: /var/lib/rostra
 # The management token, on servers. Only root can read it.
 rostra_token_file: /etc/rostra/management-token
 # The server of this host's site on which the plays create tokens: the first that can be reached.
-rostra_operator_host: "{{ (rostra_site_servers | reject('in', rostra_down_servers | default([])) | list + rostra_site_servers) | first }}"
+rostra_operator_host: >-
+  {{ (rostra_model.site_servers | reject('in', rostra_down_servers | default([])) | list + rostra_model.site_servers) | first }}
 rostra_least_free_mb: 500
 rostra_firewall: false # whether to restrict the cluster's ports to its nodes with nftables
 # Whether to open the cluster's ports in firewalld, if it runs. Unset: true on a new host, and unchanged on any other.

@@ -73,8 +73,8 @@ argument_specs:
         elements: dict
         description: Intentions of this site for callers from other sites.
         options: &intention
-          source: {type: str, required: true, description: "The calling service, or *."}
-          destination: {type: str, required: true, description: "The called service, or *."}
+          source: {type: raw, required: true, description: "The calling service, a list of services, or *."}
+          destination: {type: raw, required: true, description: "The called service, a list of services, or *."}
           action: {type: str, choices: [allow, deny], description: The default is allow.}
           description: {type: str, description: Why the intention exists.}
           state: {type: str, choices: [present, absent], description: The default is present.}
@@ -179,11 +179,11 @@ argument_specs:
         type: path
         description: Directory on the controller to which C(backup.yml) copies the snapshot.
       rostra_block_source:
-        type: str
-        description: Service whose calls C(block.yml) denies on all hosts, or C(*).
+        type: raw
+        description: Service whose calls C(block.yml) denies on all hosts, a list of services, or C(*).
       rostra_block_destination:
-        type: str
-        description: Service that C(rostra_block_source) may not call, or C(*).
+        type: raw
+        description: Service that C(rostra_block_source) may not call, a list of services, or C(*).
       rostra_block_force:
         type: bool
         description: Whether C(block.yml) also sets the deny on hosts that C(rostra_max_feature_level) holds.

@@ -3,7 +3,7 @@
 # the directory itself the agent's user could lead root astray.
 - name: List the data directory
   ansible.builtin.find:
-    paths: "{{ rostra_data_dir }}"
+    paths: "{{ rostra_model.data_dir }}"
     file_type: any
     hidden: true
     excludes: [host-denies.json] # a recovery must not end them
@@ -11,7 +11,7 @@
 
 - name: Choose a directory for the old data
   ansible.builtin.set_fact:
-    rostra_aside: "{{ rostra_data_dir }}.before-recovery/{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}"
+    rostra_aside: "{{ rostra_model.data_dir }}.before-recovery/{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}"
 
 - name: Create that directory
   ansible.builtin.file:

@@ -1,14 +1,18 @@
 ---
+- name: Read the variables again # this role may have other parameters
+  ansible.builtin.include_tasks: model.yml
+  when: rostra_is_prepared is defined or rostra_renews_tokens | default(false)
+
 - name: Prepare the host
   ansible.builtin.include_tasks: main.yml
   when: rostra_is_prepared is not defined and not rostra_renews_tokens | default(false)
 
 - name: Create a private directory for snapshots
   ansible.builtin.file:
-    path: "{{ rostra_backup_dir }}"
+    path: "{{ rostra_model.backup_dir }}"
     state: directory
-    owner: "{{ rostra_user }}"
-    group: "{{ rostra_group }}"
+    owner: "{{ rostra_model.user }}"
+    group: "{{ rostra_model.group }}"
     mode: "0700"
 
 - name: Create this host's backup token
@@ -17,7 +21,7 @@
     rostra_wanted:
       policy: rostra-backup
       rules: 'acl = "write"' # a snapshot has the tokens, so no lesser right will do
-      file: "{{ rostra_backup_token_file }}"
+      file: "{{ rostra_model.backup_token_file }}"
 
 - name: Write the units
   ansible.builtin.template:

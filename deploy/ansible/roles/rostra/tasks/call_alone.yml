@@ -7,8 +7,8 @@
 - name: Ask the servers to {{ rostra_step | replace('_', ' ') }}
   rostra.rostra.rostra_nodes:
     address: "{{ rostra_api }}"
-    token_file: "{{ rostra_token_file }}"
-    data_dir: "{{ rostra_data_dir }}"
+    token_file: "{{ rostra_model.token_file }}"
+    data_dir: "{{ rostra_model.data_dir }}"
     step: "{{ rostra_step }}"
     nodes: "{{ rostra_site_requests[1] }}"
   loop: "{{ [[rostra_open_request.server, [rostra_open_request]]] }}"

@@ -12,13 +12,13 @@
 - name: Ask the servers to {{ rostra_step | replace('_', ' ') }}
   rostra.rostra.rostra_nodes:
     address: "{{ rostra_api }}"
-    token_file: "{{ rostra_token_file }}"
-    data_dir: "{{ rostra_data_dir }}"
+    token_file: "{{ rostra_model.token_file }}"
+    data_dir: "{{ rostra_model.data_dir }}"
     step: "{{ rostra_step }}"
     nodes: "{{ rostra_site_requests[1] }}"
   loop: >-
     {{ rostra_candidates | default(ansible_play_batch) | map('extract', hostvars) | map(attribute='rostra_open_request', default={'call': ''})
-    | selectattr('call', 'eq', rostra_call) | groupby('server', case_sensitive=true) | map('list') | list }}
+    | selectattr('call', 'eq', rostra_call) | rostra.rostra.rostra_requests }}
   loop_control:
     loop_var: rostra_site_requests
     label: "{{ rostra_site_requests[0] }}"

@@ -1,10 +1,10 @@
 ---
 - name: Write the configuration and units
   rostra.rostra.rostra_configure:
-    installation: "{{ rostra_installation }}"
+    installation: "{{ rostra_model.installation }}"
     config: "{{ rostra_agent_config | to_json }}"
-    units: "{{ {} if rostra_is_packaged else rostra_unit_texts }}" # the package has the same
+    units: "{{ dict(rostra_model.unit_files | zip(query('ansible.builtin.template', *(rostra_model.unit_files | map('regex_replace', '$', '.j2'))))) }}"
     verifies_units: "{{ rostra_host.systemd >= 250 }}"
-    max_feature_level: "{{ rostra_max_feature_level }}"
+    max_feature_level: "{{ rostra_model.max_feature_level }}"
     is_upgrade: "{{ rostra_is_upgrade | default(false) }}"
   register: rostra_configured

@@ -4,7 +4,7 @@
   block:
     - name: Copy keys, external nodes, intentions, queries and ACLs
       ansible.builtin.command:
-        argv: "{{ rostra_migrate_cluster + ['-format=json'] }}"
+        argv: "{{ rostra_model.migrate_cluster + ['-format=json'] }}"
       environment: &here
         ROSTRA_HTTP_ADDR: "{{ rostra_api }}"
       register: rostra_copied
@@ -13,7 +13,7 @@
 
     - name: Compare Consul and Rostra # checks need a moment to run in Rostra too
       ansible.builtin.command:
-        argv: "{{ rostra_migrate_cluster + ['-preview'] }}"
+        argv: "{{ rostra_model.migrate_cluster + ['-preview'] }}"
       environment: *here
       register: rostra_compared
       until: rostra_compared.rc == 0 or ansible_check_mode
@@ -29,6 +29,6 @@
 
     - name: Require a complete copy before stopping Consul
       ansible.builtin.assert:
-        that: not rostra_takes_over | bool or rostra_compared.rc == 0
+        that: not rostra_model.takes_over or rostra_compared.rc == 0
         quiet: true
         fail_msg: "The data differs, as listed above. Consul keeps running, and Rostra stays on its own ports"

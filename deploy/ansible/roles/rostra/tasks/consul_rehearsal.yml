@@ -1,7 +1,10 @@
 ---
+- name: Read the variables
+  ansible.builtin.import_tasks: inventory.yml
+
 - name: Check whether Consul is running
   ansible.builtin.command:
-    cmd: systemctl is-active {{ rostra_consul_unit }} # noqa: command-instead-of-module
+    cmd: systemctl is-active {{ rostra_model.consul_unit }} # noqa: command-instead-of-module
   register: rostra_consul
   changed_when: false
   failed_when: false
@@ -9,7 +12,7 @@
 
 - name: Rehearse the takeover
   ansible.builtin.command:
-    argv: "{{ ['rostra', 'migrate', 'rehearse'] + rostra_of_consul_host }}"
+    argv: "{{ ['rostra', 'migrate', 'rehearse'] + rostra_model.of_consul_host }}"
   when: rostra_consul.rc == 0
   register: rostra_rehearsed
   changed_when: false

@@ -18,11 +18,11 @@
   ansible.builtin.include_tasks: ask_servers.yml
   vars:
     rostra_step: delete_described_tokens
-    rostra_asked_server: "{{ rostra_staying | first | default(inventory_hostname if rostra_is_server else rostra_operator_host) }}"
+    rostra_asked_server: "{{ rostra_staying | first | default(inventory_hostname if rostra_model.is_server else rostra_operator_host) }}"
     rostra_request:
-      description: rostra-dns on {{ rostra_node_name }}
+      description: rostra-dns on {{ rostra_model.node_name }}
     rostra_may_fail: true # the primary may be unreachable, and the token's only copy is deleted below
-  when: rostra_is_follower and (rostra_staying | length > 0 or rostra_is_server or rostra_operator_host in rostra_members)
+  when: rostra_model.is_follower and (rostra_staying | length > 0 or rostra_model.is_server or rostra_operator_host in rostra_members)
 
 - name: Remove DNS forwarding
   ansible.builtin.include_role:
@@ -61,11 +61,11 @@
 - name: Close the ports in firewalld
   rostra.rostra.rostra_firewalld:
     ports: []
-    record: "{{ rostra_config_dir }}/firewalld.ports"
+    record: "{{ rostra_model.config_dir }}/firewalld.ports"
 
 - name: Remove the consul command
   ansible.builtin.command:
-    argv: [find, /usr/local/bin/consul, -maxdepth, "0", -lname, "{{ rostra_program }}", -print, "{{ '-true' if ansible_check_mode else '-delete' }}"]
+    argv: [find, /usr/local/bin/consul, -maxdepth, "0", -lname, "{{ rostra_model.program }}", -print, "{{ '-true' if ansible_check_mode else '-delete' }}"]
   register: rostra_consul_link
   changed_when: rostra_consul_link.stdout | length > 0
   failed_when: false # there may be none
@@ -89,7 +89,7 @@
 
 - name: Check whether the backups are on a network file system
   ansible.builtin.command:
-    argv: [stat, --file-system, --format=%T, "{{ rostra_backup_dir }}"]
+    argv: [stat, --file-system, --format=%T, "{{ rostra_model.backup_dir }}"]
   register: rostra_backups
   changed_when: false
   failed_when: false
@@ -99,20 +99,20 @@
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
-  loop: "{{ (rostra_traces + rostra_own_backups + rostra_found_units.files | map(attribute='path')) | select('search', rostra_own_path) }}"
+  loop: "{{ (rostra_model.traces + rostra_own_backups + rostra_found_units.files | map(attribute='path')) | select('search', rostra_own_path) }}"
   vars:
-    rostra_own_backups: "{{ [] if rostra_backups.stdout is search('nfs|cifs|smb|ceph|fuse|gfs|lustre|9p') else [rostra_backup_dir] }}"
+    rostra_own_backups: "{{ [] if rostra_backups.stdout is search('nfs|cifs|smb|ceph|fuse|gfs|lustre|9p') else [rostra_model.backup_dir] }}"
 
 - name: Check whether the token directory is empty
   ansible.builtin.find:
-    paths: "{{ rostra_token_file | dirname }}"
+    paths: "{{ rostra_model.token_file | dirname }}"
     file_type: any
     hidden: true
   register: rostra_tokens
 
 - name: Remove the token directory
   ansible.builtin.file:
-    path: "{{ rostra_token_file | dirname }}"
+    path: "{{ rostra_model.token_file | dirname }}"
     state: absent
   when: rostra_tokens.files | length == 0
 
@@ -125,10 +125,10 @@
 
 - name: Remove the user
   ansible.builtin.user:
-    name: "{{ rostra_user }}"
+    name: "{{ rostra_model.user }}"
     state: absent
 
 - name: Remove the group
   ansible.builtin.group:
-    name: "{{ rostra_group }}"
+    name: "{{ rostra_model.group }}"
     state: absent

@@ -4,7 +4,7 @@
 - name: Create this host's DNS token
   ansible.builtin.include_tasks: token.yml
   vars:
-    rostra_purpose: "rostra-dns{{ rostra_dns_token_suffix | default('') }} on {{ rostra_node_name }}"
+    rostra_purpose: "rostra-dns{{ rostra_dns_token_suffix | default('') }} on {{ rostra_model.node_name }}"
     rostra_wanted:
       policy: rostra-dns
       rules: 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" } query_prefix "" { policy = "read" }'
@@ -24,6 +24,6 @@
         systemctl reload rostra.service
       - "{{ rostra_dns_token_file }}{{ rostra_dns_token_suffix | default('') }}"
       - "{{ rostra_dns_token_file }}.json"
-      - "{{ rostra_group }}"
+      - "{{ rostra_model.group }}"
   register: rostra_dns_token_written
   changed_when: rostra_dns_token_written.stdout == 'changed'

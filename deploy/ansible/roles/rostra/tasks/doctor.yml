@@ -1,7 +1,10 @@
 ---
+- name: Read the variables
+  ansible.builtin.import_tasks: inventory.yml
+
 - name: Run rostra doctor
   ansible.builtin.command:
-    argv: [rostra, doctor, -format=json, "-config-dir={{ rostra_config_dir }}"]
+    argv: [rostra, doctor, -format=json, "-config-dir={{ rostra_model.config_dir }}"]
   register: rostra_examined
   changed_when: false
   check_mode: false

@@ -3,7 +3,7 @@
 - name: Read the agent's conditions
   ansible.builtin.uri:
     url: http://localhost/v1/agent/conditions
-    unix_socket: "{{ rostra_data_dir }}/agent.sock"
+    unix_socket: "{{ rostra_model.data_dir }}/agent.sock"
     use_proxy: false
     status_code: [200, 404] # an earlier release has none
   register: rostra_conditions

@@ -9,11 +9,11 @@
   check_mode: false
 
 - name: Install or upgrade Envoy
-  when: rostra_envoy_installed.stdout != 'installed ' ~ rostra_envoy_package | basename
+  when: rostra_envoy_installed.stdout != 'installed ' ~ rostra_model.envoy_package | basename
   block:
     - name: Copy the Envoy package
       ansible.builtin.copy:
-        src: "{{ [rostra_here, rostra_envoy_package] | path_join }}"
+        src: "{{ [rostra_model.here, rostra_model.envoy_package] | path_join }}"
         dest: /var/cache/rostra-envoy.deb
         owner: root
         group: root

@@ -3,22 +3,22 @@
 # started, `proven` the last one that was healthy: where they differ, an earlier run broke off.
 - name: Find the last healthy version
   ansible.builtin.stat:
-    path: "{{ rostra_install_dir }}/proven"
+    path: "{{ rostra_model.install_dir }}/proven"
   register: rostra_proven
 
 - name: Find the active version
   ansible.builtin.stat:
-    path: "{{ rostra_install_dir }}/current"
+    path: "{{ rostra_model.install_dir }}/current"
   register: rostra_current
 
 - name: Find the held feature level
   ansible.builtin.stat:
-    path: "{{ rostra_install_dir }}/held"
+    path: "{{ rostra_model.install_dir }}/held"
   register: rostra_held
 
 - name: Report the planned upgrade
   ansible.builtin.debug:
-    msg: "{{ inventory_hostname }} would be upgraded from {{ rostra_proven.stat.lnk_target }} to {{ rostra_version }}"
+    msg: "{{ inventory_hostname }} would be upgraded from {{ rostra_proven.stat.lnk_target }} to {{ rostra_model.version }}"
   when: ansible_check_mode and rostra_is_due
 
 - name: Record the healthy state
@@ -29,7 +29,7 @@
 
     - name: Back up the configuration and units
       ansible.builtin.command:
-        argv: "{{ ['sh', '-c', 'umask 077; tar --ignore-failed-read -cPf \"$@\"', 'sh', rostra_install_dir ~ '/proven.tar'] + rostra_rewritten }}"
+        argv: "{{ ['sh', '-c', 'umask 077; tar --ignore-failed-read -cPf \"$@\"', 'sh', rostra_model.install_dir ~ '/proven.tar'] + rostra_model.rewritten }}"
       changed_when: true
 
     - name: Read the feature level
@@ -37,21 +37,21 @@
 
     - name: Refuse to hold a feature level that the cluster has passed
       ansible.builtin.assert:
-        that: rostra_max_feature_level | int == 0 or rostra_max_feature_level | int >= rostra_level | int
+        that: rostra_model.max_feature_level == 0 or rostra_model.max_feature_level >= rostra_level | int
         quiet: true
         fail_msg: >-
-          rostra_max_feature_level is {{ rostra_max_feature_level }}, but the cluster has feature level {{ rostra_level }}, which never falls.
+          rostra_max_feature_level is {{ rostra_model.max_feature_level }}, but the cluster has feature level {{ rostra_level }}, which never falls.
           Correct the variable. To return to a release of a lower level, see docs/operate/upgrade.md
 
     - name: Save the checks and feature level for an interrupted run
       ansible.builtin.copy:
-        dest: "{{ rostra_install_dir }}/proven.json"
+        dest: "{{ rostra_model.install_dir }}/proven.json"
         content: "{{ {'passing': rostra_checks_now.passing, 'level': rostra_level | int} | to_json }}"
         mode: "0600"
 
 - name: Read the state from before the upgrade
   ansible.builtin.slurp:
-    src: "{{ rostra_install_dir }}/proven.json"
+    src: "{{ rostra_model.install_dir }}/proven.json"
   register: rostra_kept
   when: not ansible_check_mode and rostra_is_due
 
@@ -63,7 +63,7 @@
     - name: Activate the new version
       ansible.builtin.include_tasks: use.yml
       vars:
-        rostra_used: "{{ rostra_version }}"
+        rostra_used: "{{ rostra_model.version }}"
 
     - name: Write the configuration and units
       ansible.builtin.import_tasks: configure.yml
@@ -75,28 +75,28 @@
 
     - name: Record the held feature level
       ansible.builtin.copy:
-        dest: "{{ rostra_install_dir }}/held"
-        content: "level {{ rostra_max_feature_level | int }}"
+        dest: "{{ rostra_model.install_dir }}/held"
+        content: "level {{ rostra_model.max_feature_level }}"
         mode: "0644"
       when: rostra_held.stat.exists and rostra_configured.held_level > 0
 
     - name: Record that no feature level is held
       ansible.builtin.file:
-        path: "{{ rostra_install_dir }}/held"
+        path: "{{ rostra_model.install_dir }}/held"
         state: absent
       when: rostra_held.stat.exists and rostra_configured.held_level == 0
 
     - name: Mark the new version as healthy
       ansible.builtin.file:
-        src: "{{ rostra_version }}"
-        dest: "{{ rostra_install_dir }}/proven"
+        src: "{{ rostra_model.version }}"
+        dest: "{{ rostra_model.install_dir }}/proven"
         state: link
 
   rescue:
     - name: Read the new version's log # of each unit, because a running agent reports the loss of its server
       ansible.builtin.command:
         argv: [journalctl, --no-pager, --output=cat, --lines=3, --identifier=rostra, "--unit={{ item }}"]
-      loop: "{{ rostra_units }}"
+      loop: "{{ rostra_model.units }}"
       register: rostra_why
       changed_when: false
 
@@ -106,20 +106,20 @@
     - name: Fail without a rollback if the feature level has risen
       ansible.builtin.fail:
         msg: >-
-          {{ inventory_hostname }} stays on {{ rostra_version }}, and the upgrade has stopped:
+          {{ inventory_hostname }} stays on {{ rostra_model.version }}, and the upgrade has stopped:
           {{ ansible_failed_result.msg | default('') }}. It cannot be rolled back: this last server raised the cluster's feature level
           beyond what {{ rostra_proven.stat.lnk_target }} supports. Fix the problem, and run the play again
-      when: rostra_is_server and rostra_level | int > rostra_before.level | default(2, true) # 0.1.0 tells none, and has 2
+      when: rostra_model.is_server and rostra_level | int > rostra_before.level | default(2, true) # 0.1.0 tells none, and has 2
 
     - name: Stop the units # an agent that starts before its server would start its own server process
       ansible.builtin.systemd_service:
         name: "{{ item }}"
         state: stopped
-      loop: "{{ rostra_units | reverse }}"
+      loop: "{{ rostra_model.units | reverse }}"
 
     - name: Remove the offline state # the previous version may not keep it current
       ansible.builtin.file:
-        path: "{{ rostra_data_dir }}/offline"
+        path: "{{ rostra_model.data_dir }}/offline"
         state: absent
 
     - name: Activate the previous version
@@ -129,15 +129,15 @@
 
     - name: Restore the previous configuration and units
       ansible.builtin.command:
-        argv: [tar, -xPf, "{{ rostra_install_dir }}/proven.tar"] # noqa: command-instead-of-module
-        removes: "{{ rostra_install_dir }}/proven.tar"
+        argv: [tar, -xPf, "{{ rostra_model.install_dir }}/proven.tar"] # noqa: command-instead-of-module
+        removes: "{{ rostra_model.install_dir }}/proven.tar"
 
     - name: Start the previous version
       ansible.builtin.systemd_service:
         name: "{{ item }}"
         state: started
         daemon_reload: true
-      loop: "{{ rostra_units }}"
+      loop: "{{ rostra_model.units }}"
 
     - name: Restore the previous proxies
       ansible.builtin.include_tasks: proxies.yml
@@ -146,7 +146,7 @@
       ansible.builtin.fail:
         msg: >-
           {{ inventory_hostname }} was rolled back to {{ rostra_proven.stat.lnk_target }}, and the upgrade has stopped:
-          {% if ansible_failed_task is defined %}with {{ rostra_version }}, "{{ ansible_failed_task.name }}" failed:
+          {% if ansible_failed_task is defined %}with {{ rostra_model.version }}, "{{ ansible_failed_task.name }}" failed:
           {{ ansible_failed_result.msg | default('') }}.
           Last log lines: {{ rostra_why.results | map(attribute='stdout') | join(' ') }}
           {%- else %}another host of its batch has failed{% endif %}

@@ -2,7 +2,7 @@
 # Before anything listens.
 - name: List the current servers # including those that are about to leave
   ansible.builtin.command:
-    argv: [rostra, operator, raft, list-peers, "-token-file={{ rostra_token_file }}"]
+    argv: [rostra, operator, raft, list-peers, "-token-file={{ rostra_model.token_file }}"]
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   delegate_to: "{{ item }}"
@@ -17,7 +17,7 @@
   check_mode: false
 
 - name: Restrict the cluster's ports to its nodes
-  when: rostra_firewall | bool
+  when: rostra_model.firewall
   block:
     - name: Write the firewall rules and their unit
       ansible.builtin.template:
@@ -26,7 +26,7 @@
         owner: root
         group: root
         mode: "0644"
-      loop: "{{ {'firewall.nft': rostra_config_dir, 'rostra-firewall.service': '/etc/systemd/system'} | dict2items }}"
+      loop: "{{ {'firewall.nft': rostra_model.config_dir, 'rostra-firewall.service': '/etc/systemd/system'} | dict2items }}"
 
     - name: Load the firewall rules
       ansible.builtin.systemd_service:
@@ -38,7 +38,7 @@
       when: not ansible_check_mode
 
 - name: Remove the firewall rules
-  when: not rostra_firewall | bool and rostra_host.has_rules
+  when: not rostra_model.firewall and rostra_host.has_rules
   block:
     - name: Unload the firewall rules
       ansible.builtin.systemd_service:
@@ -50,4 +50,4 @@
       ansible.builtin.file:
         path: "{{ item }}"
         state: absent
-      loop: ["{{ rostra_config_dir }}/firewall.nft", /etc/systemd/system/rostra-firewall.service]
+      loop: ["{{ rostra_model.config_dir }}/firewall.nft", /etc/systemd/system/rostra-firewall.service]

@@ -7,7 +7,7 @@
       - sh
       - -c
       - test -e "$0" || exit 9; rostra acl token read -self -token-file="$0" | grep -E '^Local:.*true'
-      - "{{ rostra_token_file }}"
+      - "{{ rostra_model.token_file }}"
   environment: &api
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   register: rostra_own_token
@@ -21,15 +21,15 @@
     # A rebuilt secondary has a local management token, which serves until a run includes the primary.
     - >-
       rostra_own_token.rc == 9 or 'ACL not found' in rostra_own_token.stderr
-      or (rostra_own_token.rc == 0 and rostra_primary_datacenter in rostra_play_sites)
+      or (rostra_own_token.rc == 0 and rostra_model.primary_datacenter in rostra_play_sites)
   environment: *api
   vars:
-    rostra_link_there: "{{ rostra_primary_links.stdout | from_json | selectattr('Name', 'eq', rostra_datacenter) | first | default({}) }}"
+    rostra_link_there: "{{ rostra_primary_links.stdout | from_json | selectattr('Name', 'eq', rostra_model.datacenter) | first | default({}) }}"
     rostra_is_linked: "{{ rostra_link_there.State | default('') in rostra_linked_states }}"
   block:
     - name: List the primary's links
       ansible.builtin.command:
-        argv: [rostra, link, list, -format=json, "-token-file={{ rostra_token_file }}"]
+        argv: [rostra, link, list, -format=json, "-token-file={{ rostra_model.token_file }}"]
       delegate_to: "{{ rostra_primary_host }}"
       register: rostra_primary_links
       changed_when: false
@@ -40,14 +40,14 @@
         - name: Create a link token at the primary
           ansible.builtin.include_tasks: link_token.yml
           vars:
-            rostra_other_site: "{{ rostra_primary_datacenter }}"
+            rostra_other_site: "{{ rostra_model.primary_datacenter }}"
 
         - name: Write the link token
           ansible.builtin.copy:
             dest: "{{ rostra_link_token_file }}"
             content: "{{ {'link_token': rostra_link_token.stdout} | to_json }}"
             owner: root
-            group: "{{ rostra_group }}"
+            group: "{{ rostra_model.group }}"
             mode: "0640"
           no_log: true
           diff: false
@@ -57,7 +57,7 @@
 
     - name: Create the directory for the management token
       ansible.builtin.file:
-        path: "{{ rostra_token_file | dirname }}"
+        path: "{{ rostra_model.token_file | dirname }}"
         state: directory
         owner: root
         group: root
@@ -66,11 +66,15 @@
     - name: Copy the primary's management token
       ansible.builtin.include_tasks: hand_over.yml
       vars:
-        rostra_handed: {from: "{{ rostra_primary_host }}", file: "{{ rostra_token_file }}", to: "{{ inventory_hostname }}", as: "{{ rostra_token_file }}.next"}
+        rostra_handed:
+          from: "{{ rostra_primary_host }}"
+          file: "{{ rostra_model.token_file }}"
+          to: "{{ inventory_hostname }}"
+          as: "{{ rostra_model.token_file }}.next"
 
     - name: Wait until this site has replicated the token
       ansible.builtin.command:
-        argv: [sh, -c, 'rostra acl token read -self -token-file="$0" >/dev/null', "{{ rostra_token_file }}.next"]
+        argv: [sh, -c, 'rostra acl token read -self -token-file="$0" >/dev/null', "{{ rostra_model.token_file }}.next"]
       register: rostra_replicated
       until: rostra_replicated.rc == 0
       retries: 40
@@ -83,14 +87,14 @@
         that: rostra_replicated.rc == 0
         quiet: true
         fail_msg: >-
-          {{ rostra_datacenter }} has not replicated the tokens of {{ rostra_primary_datacenter }}: {{ rostra_replicated.stderr }}.
-          Check that {{ inventory_hostname }} can reach the server port of {{ rostra_primary_servers | join(', ') }}, and read
-          its log (journalctl -u rostra-server). If {{ rostra_datacenter }} was installed again, remove its previous link:
-          run `rostra link remove {{ rostra_datacenter }}` at the other sites
+          {{ rostra_model.datacenter }} has not replicated the tokens of {{ rostra_model.primary_datacenter }}: {{ rostra_replicated.stderr }}.
+          Check that {{ inventory_hostname }} can reach the server port of {{ rostra_model.primary_servers | join(', ') }}, and read
+          its log (journalctl -u rostra-server). If {{ rostra_model.datacenter }} was installed again, remove its previous link:
+          run `rostra link remove {{ rostra_model.datacenter }}` at the other sites
 
     - name: Activate the token
       ansible.builtin.command:
-        argv: [mv, "{{ rostra_token_file }}.next", "{{ rostra_token_file }}"]
+        argv: [mv, "{{ rostra_model.token_file }}.next", "{{ rostra_model.token_file }}"]
       changed_when: true
 
 - name: Remove the used link token

@@ -1,10 +1,10 @@
 ---
 - name: Configure this server to bootstrap a cluster
   ansible.builtin.copy:
-    dest: "{{ rostra_config_dir }}/first-start.json"
+    dest: "{{ rostra_model.config_dir }}/first-start.json"
     content: '{"bootstrap": true}'
     owner: root
-    group: "{{ rostra_group }}"
+    group: "{{ rostra_model.group }}"
     mode: "0640"
 
 - name: Start the first server

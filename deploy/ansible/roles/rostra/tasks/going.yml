@@ -9,9 +9,9 @@
 
 - name: Require a reachable remaining server
   ansible.builtin.assert:
-    that: rostra_staying | length > 0 or rostra_site_servers | reject('in', ansible_play_hosts_all) | list | length == 0
+    that: rostra_staying | length > 0 or rostra_model.site_servers | reject('in', ansible_play_hosts_all) | list | length == 0
     quiet: true
     fail_msg: >-
-      {{ rostra_site_servers | reject('in', ansible_play_hosts_all) | list | join(', ') }} would remain, but none of them is reachable.
+      {{ rostra_model.site_servers | reject('in', ansible_play_hosts_all) | list | join(', ') }} would remain, but none of them is reachable.
       Bring one back so that the nodes can leave the cluster, or name all hosts in rostra_destroy
   any_errors_fatal: true

@@ -7,7 +7,7 @@
       - sed
       - -n
       - /BEGIN CERTIFICATE/,/END CERTIFICATE/p
-      - "{{ hostvars[rostra_handed.to].rostra_data_dir | default(rostra_data_dir) }}/tls/issued.pem"
+      - "{{ hostvars[rostra_handed.to].rostra_data_dir | default(rostra_model.data_dir) }}/tls/issued.pem"
   changed_when: false
   check_mode: false
   delegate_to: "{{ rostra_handed.to }}"

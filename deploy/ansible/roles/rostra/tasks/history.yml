@@ -6,12 +6,12 @@
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   vars:
     rostra_missing_prefixes: >-
-      {{ rostra_history_prefixes | map('regex_replace', '^/', '')
+      {{ rostra_model.history_prefixes
       | reject('in', (rostra_history.stdout | from_json).Prefixes | map(attribute='Prefix') | list) | list }}
   block:
     - name: List the prefixes that have history
       ansible.builtin.command:
-        argv: [rostra, history, status, -format=json, "-token-file={{ rostra_token_file }}"]
+        argv: [rostra, history, status, -format=json, "-token-file={{ rostra_model.token_file }}"]
       register: rostra_history
       changed_when: false
       check_mode: false
@@ -24,7 +24,7 @@
 
     - name: Enable the other prefixes
       ansible.builtin.command:
-        argv: [rostra, history, enable, "-token-file={{ rostra_token_file }}", --, "{{ item }}"]
+        argv: [rostra, history, enable, "-token-file={{ rostra_model.token_file }}", --, "{{ item }}"]
         expand_argument_vars: false
       loop: "{{ rostra_missing_prefixes }}"
       register: rostra_enabled

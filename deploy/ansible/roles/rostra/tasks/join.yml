@@ -9,14 +9,14 @@
         rostra_step: create_join_tokens
         rostra_candidates: "{{ rostra_batch_hosts }}"
         rostra_request:
-          role: "{{ 'server' if rostra_is_server else 'client' }}"
+          role: "{{ 'server' if rostra_model.is_server else 'client' }}"
           keeps_key: "{{ rostra_keeps_node_key | default(false) | bool }}"
 
     - name: Start with the join token
       rostra.rostra.rostra_start:
-        installation: "{{ rostra_installation }}"
+        installation: "{{ rostra_model.installation }}"
         host: "{{ inventory_hostname }}"
-        units: "{{ rostra_units }}"
+        units: "{{ rostra_model.units }}"
         join_token: "{{ rostra_answer.token }}"
         keeps_key: "{{ rostra_keeps_node_key | default(false) | bool }}"
       register: rostra_joined

@@ -5,7 +5,7 @@
 
 - name: Establish the link with {{ rostra_other_site }}
   ansible.builtin.command:
-    argv: [rostra, link, establish, "-token-file={{ rostra_token_file }}", "-"]
+    argv: [rostra, link, establish, "-token-file={{ rostra_model.token_file }}", "-"]
     stdin: "{{ rostra_link_token.stdout }}"
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
@@ -18,4 +18,4 @@
   ansible.builtin.assert:
     that: rostra_established.rc | default(1) == 0
     quiet: true
-    fail_msg: "{{ rostra_datacenter }} could not link with {{ rostra_other_site }}: {{ rostra_established.stderr | default(rostra_established.msg) }}"
+    fail_msg: "{{ rostra_model.datacenter }} could not link with {{ rostra_other_site }}: {{ rostra_established.stderr | default(rostra_established.msg) }}"

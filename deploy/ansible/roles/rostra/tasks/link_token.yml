@@ -2,7 +2,7 @@
 # Sets `rostra_link_token.stdout` to a token with which this host's site can link with `rostra_other_site`, once.
 - name: Create a link token
   ansible.builtin.command:
-    argv: [rostra, link, create, -ttl=15m, "-token-file={{ rostra_token_file }}", "{{ rostra_datacenter }}"]
+    argv: [rostra, link, create, -ttl=15m, "-token-file={{ rostra_model.token_file }}", "{{ rostra_model.datacenter }}"]
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   delegate_to: "{{ rostra_operators[rostra_other_site] }}"

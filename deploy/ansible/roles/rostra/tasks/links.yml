@@ -1,30 +1,26 @@
 ---
 # Links every two sites of this run, unless both are outbound-only. One site of each pair opens the link: the outbound-only
 # one, or else the one that comes later in rostra_datacenters. The primary counts as the first.
-# The linter has no inventory, so it cannot evaluate the slice below.
-- name: Link this site with the others # noqa: jinja[invalid]
-  when: rostra_is_follower and inventory_hostname == rostra_operator_host
+- name: Link this site with the others
+  when: rostra_model.is_follower and inventory_hostname == rostra_operator_host
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   vars:
-    rostra_link_order: >-
-      {{ ([rostra_primary_datacenter] + rostra_datacenters | reject('in', rostra_outbound_only_datacenters) | list
-      + [rostra_datacenter]) | unique(true) | list }}
-    rostra_dialled_sites: "{{ rostra_link_order[:rostra_link_order.index(rostra_datacenter)] | select('in', rostra_play_sites) | list }}"
+    rostra_dialled_sites: "{{ rostra_model.link_order | select('in', rostra_play_sites) | list }}"
     rostra_unlinked_sites: >-
       {{ rostra_dialled_sites
       | reject('in', rostra_links.stdout | from_json | selectattr('State', 'in', rostra_linked_states) | map(attribute='Name') | list) | list }}
   block:
     - name: List this site's links
       ansible.builtin.command:
-        argv: &list [rostra, link, list, -format=json, "-token-file={{ rostra_token_file }}"]
+        argv: &list [rostra, link, list, -format=json, "-token-file={{ rostra_model.token_file }}"]
       register: rostra_links
       changed_when: false
       check_mode: false
 
     - name: Report the missing links
       ansible.builtin.debug:
-        msg: "{{ rostra_datacenter }} would link with {{ rostra_unlinked_sites | join(', ') }}"
+        msg: "{{ rostra_model.datacenter }} would link with {{ rostra_unlinked_sites | join(', ') }}"
       changed_when: true
       when: ansible_check_mode and rostra_unlinked_sites | length > 0
 
@@ -51,7 +47,7 @@
       ansible.builtin.assert:
         that: item.State == 'active'
         quiet: true
-        fail_msg: "the link from {{ rostra_datacenter }} to {{ item.Name }} is {{ item.State }}: {{ item.Reason }}"
+        fail_msg: "the link from {{ rostra_model.datacenter }} to {{ item.Name }} is {{ item.State }}: {{ item.Reason }}"
       loop: "{{ [] if ansible_check_mode else rostra_links_now.stdout | from_json | selectattr('Name', 'in', rostra_dialled_sites) | list }}"
       loop_control:
         label: "{{ item.Name }}"
@@ -67,18 +63,18 @@
       retries: 30
       delay: 1
       failed_when: false
-      when: &checks_replication not ansible_check_mode and rostra_primary_datacenter in rostra_play_sites
+      when: &checks_replication not ansible_check_mode and rostra_model.primary_datacenter in rostra_play_sites
 
     - name: Report that this site does not replicate the primary
       ansible.builtin.assert:
         that:
           - rostra_replication.json.Running | default(false)
           - rostra_replication.json.ReplicatedIndex > 0
-          - rostra_replication.json.SourceDatacenter == rostra_primary_datacenter
+          - rostra_replication.json.SourceDatacenter == rostra_model.primary_datacenter
         quiet: true
         fail_msg: >-
-          {{ rostra_datacenter }} does not replicate {{ rostra_primary_datacenter }}.
+          {{ rostra_model.datacenter }} does not replicate {{ rostra_model.primary_datacenter }}.
           {{ rostra_replication.json.Problem | default('', true) or 'It has not reached the primary, or follows another or none' }}.
-          If {{ rostra_primary_datacenter }} is the right primary, run `rostra link follow {{ rostra_primary_datacenter }}` on
+          If {{ rostra_model.primary_datacenter }} is the right primary, run `rostra link follow {{ rostra_model.primary_datacenter }}` on
           {{ inventory_hostname }}. Otherwise correct rostra_primary_datacenter. Then run the play again
       when: *checks_replication

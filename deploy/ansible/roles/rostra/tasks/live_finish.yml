@@ -3,7 +3,7 @@
   ansible.builtin.include_tasks: live_cluster.yml
   vars:
     rostra_live_words: [follow, -undo]
-  when: rostra_migration_step == 'abandon' and not ansible_check_mode
+  when: rostra_model.migration_step == 'abandon' and not ansible_check_mode
 
 - name: Report the status of the migration
   when: inventory_hostname == ansible_play_hosts | first

@@ -4,10 +4,10 @@
   block:
     - name: Give the token to the host
       ansible.builtin.copy:
-        content: "{{ rostra_consul_token }}"
+        content: "{{ rostra_model.consul_token }}"
         dest: "{{ rostra_live_token_file }}"
         mode: "0600"
-      when: rostra_consul_token | length > 0
+      when: rostra_model.consul_token | length > 0
       no_log: true
       diff: false
       changed_when: false
@@ -21,6 +21,6 @@
       ansible.builtin.file:
         path: "{{ rostra_live_token_file }}"
         state: absent
-      when: rostra_consul_token | length > 0
+      when: rostra_model.consul_token | length > 0
       changed_when: false
       check_mode: false

@@ -2,12 +2,12 @@
 # Makes or deletes the peering `rostra_peer`. One side writes a token to the controller, and the other side reads it.
 - name: Apply the peering with {{ rostra_peer.name }}
   vars:
-    rostra_peer_file: "{{ [rostra_here, rostra_peer.token_to | default(rostra_peer.token_from) | default('')] | path_join }}"
+    rostra_peer_file: "{{ [rostra_model.here, rostra_peer.token_to | default(rostra_peer.token_from) | default('')] | path_join }}"
   block:
     - name: Generate a token, establish the peering, or delete it
       rostra.rostra.rostra_peering:
         address: "{{ rostra_api }}"
-        token_file: "{{ rostra_token_file }}"
+        token_file: "{{ rostra_model.token_file }}"
         name: "{{ rostra_peer.name }}"
         state: "{{ rostra_peer.state | default('present') }}"
         generate: "{{ rostra_peer.token_to is defined }}"
@@ -32,5 +32,6 @@
         mode: "0600"
       delegate_to: localhost
       become: false
+      vars: {ansible_become: false} # an inventory variable would override the keyword
       no_log: true
       when: rostra_peered.peering_token is defined

@@ -1,6 +1,6 @@
 ---
 - name: Reserve the ports that are in the ephemeral range
-  when: rostra_ports.ephemeral | length > 0
+  when: rostra_preflight.ports.ephemeral | length > 0
   block:
     - name: Write the unit that reserves the ports
       ansible.builtin.template:
@@ -23,12 +23,12 @@
   ansible.builtin.shell:
     cmd: systemctl disable --now rostra-ports.service && rm /etc/systemd/system/rostra-ports.service
     removes: /etc/systemd/system/rostra-ports.service
-  when: rostra_host.has_reserved_ports and rostra_ports.ephemeral | length == 0
+  when: rostra_host.has_reserved_ports and rostra_preflight.ports.ephemeral | length == 0
 
 - name: Open or close the cluster's ports in firewalld
   rostra.rostra.rostra_firewalld:
-    ports: "{{ rostra_ports.cluster if rostra_opens_ports else [] }}"
-    zone: "{{ rostra_firewalld_zone }}"
-    address: "{{ rostra_bind_address }}"
-    record: "{{ rostra_config_dir }}/firewalld.ports"
+    ports: "{{ rostra_preflight.ports.cluster if rostra_preflight.opens_ports else [] }}"
+    zone: "{{ rostra_model.firewalld_zone }}"
+    address: "{{ rostra_model.bind_address }}"
+    record: "{{ rostra_model.config_dir }}/firewalld.ports"
   when: rostra_host.has_firewalld

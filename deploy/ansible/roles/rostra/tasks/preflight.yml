@@ -5,25 +5,48 @@
 - name: Inspect the host
   ansible.builtin.import_tasks: inspect.yml
 
-- name: Stop if the controller lacks a file that a host needs
-  ansible.builtin.assert:
-    that: rostra_lines | length == 0
-    quiet: true
-    fail_msg: "{{ rostra_lines }}"
+# A task that runs once needs ignore_errors, or an unreachable server fails all hosts.
+- name: Find the objects that a misspelt variable would delete
+  rostra.rostra.rostra_content:
+    address: "{{ rostra_api }}"
+    token_file: "{{ rostra_model.token_file }}"
+    content: "{{ item.content | to_json }}"
+  loop: "{{ rostra_fleet.suspected_content }}"
+  loop_control:
+    label: "{{ item.suspects.values() | join(', ') }}"
+  delegate_to: "{{ rostra_operators[item.site] if item is defined else inventory_hostname }}"
+  register: rostra_previews
+  run_once: true
+  check_mode: true
+  diff: false
+  changed_when: false
+  failed_when: false
+  ignore_unreachable: true
+  ignore_errors: true # noqa: ignore-errors
+
+- name: Read the firewall rules of the servers outside the run
+  ansible.builtin.slurp:
+    src: "{{ item.value }}"
+  loop: "{{ rostra_fleet.unchanged_rules | dict2items | rejectattr('key', 'in', rostra_down_servers) | list }}"
+  loop_control:
+    label: "{{ item.key }}"
+  delegate_to: "{{ item.key if item is defined else inventory_hostname }}"
+  register: rostra_rules
+  run_once: true
+  failed_when: false
+  ignore_unreachable: true
+  ignore_errors: true # noqa: ignore-errors
+
+- name: Check that the run is safe
+  rostra.rostra.rostra_inventory:
+    step: check_run
   run_once: true
   any_errors_fatal: true
-  vars:
-    rostra_lines: "{{ lookup('ansible.builtin.template', 'file_problems.j2') | default('', true) | split('\n') | select | list }}"
 
 - name: Check that Rostra can run on the host
-  ansible.builtin.assert:
-    that: rostra_host_problems | length == 0
-    quiet: "{{ rostra_limits | length == 0 }}"
-    fail_msg: "{{ inventory_hostname }}: {{ rostra_host_problems | join('; ') }}"
-    success_msg: "{{ rostra_limits or 'Rostra can run here' }}"
-  vars:
-    rostra_host_problems: "{{ lookup('ansible.builtin.template', 'host_problems.j2') | default('', true) | split('\n') | map('trim') | select | list }}"
-    rostra_limits: "{{ lookup('ansible.builtin.template', 'platform_limits.j2') | default('', true) | split('\n') | select | list }}"
+  rostra.rostra.rostra_inventory:
+    step: check_host
+  register: rostra_preflight
 
 - name: Require the servers
   ansible.builtin.import_tasks: require_servers.yml

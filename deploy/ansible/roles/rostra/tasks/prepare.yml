@@ -13,11 +13,7 @@
 
 - name: Set up the firewall and the ports
   ansible.builtin.include_tasks: network.yml
-  when:
-    - rostra_configured.is_installed | default(true)
-    - >-
-      rostra_firewall | bool or rostra_host.has_rules or rostra_host.has_firewalld or rostra_host.has_reserved_ports
-      or rostra_ports.ephemeral | length > 0
+  when: rostra_configured.is_installed | default(true) and rostra_preflight.needs_network
 
 - name: Mark the host as prepared
   ansible.builtin.set_fact:
@@ -25,5 +21,4 @@
     rostra_joined: {}
     # For playbooks, which cannot read the role's variables.
     rostra_is_operator_host: "{{ inventory_hostname == rostra_operator_host }}"
-    rostra_follows_primary: "{{ rostra_is_follower }}"
   when: rostra_configured.is_installed | default(true)

@@ -1,12 +1,12 @@
 ---
 - name: Find the servers that belong to a cluster
   ansible.builtin.stat:
-    path: "{{ rostra_data_dir }}/tls/issued.pem"
+    path: "{{ rostra_model.data_dir }}/tls/issued.pem"
     get_checksum: false
     get_mime: false
     get_attributes: false
   delegate_to: "{{ item }}"
-  loop: "{{ rostra_play_sites | map('extract', rostra_servers_by_site) | flatten if rostra_has_sites else rostra_site_servers }}"
+  loop: "{{ rostra_play_sites | map('extract', rostra_model.servers_by_site) | flatten }}"
   run_once: true
   ignore_unreachable: true
   # A task that runs once needs this too, or an unreachable server fails all hosts.

@@ -11,9 +11,9 @@
 
 - name: Require all servers
   ansible.builtin.assert:
-    that: rostra_site_servers | difference(ansible_play_hosts) | length == 0
+    that: rostra_model.site_servers | difference(ansible_play_hosts) | length == 0
     quiet: true
-    fail_msg: "a server that takes no part in this run may still have the cluster's data: run the play on all of {{ rostra_site_servers | join(', ') }}"
+    fail_msg: "a server that takes no part in this run may still have the cluster's data: run the play on all of {{ rostra_model.site_servers | join(', ') }}"
   run_once: true
 
 - name: See which servers belong to a cluster
@@ -21,7 +21,7 @@
 
 - name: See whether an earlier run rebuilt the first server
   ansible.builtin.command:
-    argv: [runuser, "--user={{ rostra_user }}", --, cat, "{{ rostra_data_dir }}/rebuilt-from"]
+    argv: [runuser, "--user={{ rostra_model.user }}", --, cat, "{{ rostra_model.data_dir }}/rebuilt-from"]
   delegate_to: "{{ rostra_operator_host }}"
   run_once: true
   register: rostra_rebuilt_from
@@ -35,7 +35,7 @@
     quiet: true
     fail_msg: >-
       Nothing was changed: {{ rostra_members | join(', ') }} still have a cluster's data, which is newer than any snapshot.
-      Use rostra.rostra.recover. To discard that data instead, stop their units and empty {{ rostra_data_dir }}
+      Use rostra.rostra.recover. To discard that data instead, stop their units and empty {{ rostra_model.data_dir }}
   run_once: true
 
 - name: Prepare the host
@@ -44,7 +44,7 @@
 - name: Rebuild the first server
   when: inventory_hostname == rostra_operator_host and not ansible_check_mode
   vars:
-    rostra_copy: "{{ rostra_upload.path }}/{{ rostra_snapshot | basename }}"
+    rostra_copy: "{{ rostra_upload.path }}/{{ rostra_model.snapshot | basename }}"
     rostra_reports: "{{ rostra_upload.path }}/client-reports.json"
     rostra_is_compared: "{{ rostra_losses.rc in [0, 2, 3] }}"
     rostra_verified: "{{ rostra_verify.stdout | from_json }}"
@@ -127,15 +127,15 @@
         msg: "{{ rostra_losses.stdout_lines if rostra_is_compared else ['No client was compared, so denies may end.'] + rostra_losses.stderr_lines }}"
 
     - name: Rebuild, unless this is a preview
-      when: not rostra_rebuild_preview | bool
+      when: not rostra_model.rebuild_preview
       block:
         - name: Write the server's data directory
           ansible.builtin.command:
             argv: >-
-              {{ ['rostra', 'recover', 'rebuild', '-recovery-key=-', '-config-dir=' ~ rostra_config_dir,
-                  '-management-token-file=' ~ rostra_token_file, '-no-join-token']
+              {{ ['rostra', 'recover', 'rebuild', '-recovery-key=-', '-config-dir=' ~ rostra_model.config_dir,
+                  '-management-token-file=' ~ rostra_model.token_file, '-no-join-token']
                  + (['-client-report=' ~ rostra_reports] if rostra_is_compared else [])
-                 + (['-force'] if rostra_rebuild_force | bool else []) + [rostra_copy] }}
+                 + (['-force'] if rostra_model.rebuild_force else []) + [rostra_copy] }}
             stdin: "{{ lookup('ansible.builtin.file', rostra_recovery_key_path) }}"
           register: rostra_rebuild
           when: rostra_rebuilt_from.rc != 0

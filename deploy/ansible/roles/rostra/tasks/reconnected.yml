@@ -10,10 +10,10 @@
           - -ec
           - umask 077; rm -f "$0"; runuser --user="$1" -- "$4" -I -c "$2" "$3" >"$0"
           - "{{ rostra_on_the_way }}"
-          - "{{ rostra_user }}"
+          - "{{ rostra_model.user }}"
           - import json, sys; print(json.load(open(sys.argv[1]))["agent"])
-          - "{{ rostra_data_dir }}/acl-tokens.json"
-          - "{{ rostra_own_python }}"
+          - "{{ rostra_model.data_dir }}/acl-tokens.json"
+          - "{{ rostra_model.own_python }}"
       changed_when: false
 
     - name: Wait until the agent has reconnected

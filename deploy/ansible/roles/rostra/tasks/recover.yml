@@ -9,13 +9,13 @@
       If they are permanently lost, add: -e rostra_lost={{ rostra_unsure | join(',') }}
   vars:
     rostra_unsure: >-
-      {{ rostra_site_servers | difference(ansible_play_hosts)
-      | difference([rostra_lost] | flatten | map('split', ',') | flatten) }}
+      {{ rostra_model.site_servers | difference(ansible_play_hosts)
+      | difference(rostra_model.lost | map('split', ',') | flatten) }}
 
 - name: See which units are here
   ansible.builtin.stat:
-    path: "{{ '/usr/lib' if rostra_is_packaged else '/etc' }}/systemd/system/{{ item }}"
-  loop: "{{ rostra_units }}"
+    path: "{{ '/usr/lib' if rostra_model.is_packaged else '/etc' }}/systemd/system/{{ item }}"
+  loop: "{{ rostra_model.units }}"
   register: rostra_found_units
 
 - name: Stop the servers
@@ -26,12 +26,12 @@
 
 - name: Look for a log
   ansible.builtin.stat:
-    path: "{{ rostra_data_dir }}/server/raft"
+    path: "{{ rostra_model.data_dir }}/server/raft"
   register: rostra_raft
 
 - name: Read how far the log goes
   ansible.builtin.command:
-    argv: [rostra, recover, plan, -format=json, "{{ rostra_data_dir }}"]
+    argv: [rostra, recover, plan, -format=json, "{{ rostra_model.data_dir }}"]
   register: rostra_plan
   changed_when: false
   check_mode: false
@@ -80,12 +80,12 @@
   ansible.builtin.command: # as the owner of the data, else the server could not read what is written
     argv:
       - runuser
-      - --user={{ rostra_user }}
+      - --user={{ rostra_model.user }}
       - --
-      - "{{ rostra_program }}"
+      - "{{ rostra_model.program }}"
       - recover
       - apply
-      - -keep={{ rostra_data_dir }}
+      - -keep={{ rostra_model.data_dir }}
       - -members={{ rostra_kept.Name }}
   changed_when: true
   when: rostra_is_lost and inventory_hostname == rostra_kept.Host
@@ -101,7 +101,7 @@
     name: "{{ item }}"
     state: started
     enabled: true
-  loop: "{{ rostra_units }}"
+  loop: "{{ rostra_model.units }}"
   when: rostra_aside is not defined
 
 - name: Report which writes may be lost

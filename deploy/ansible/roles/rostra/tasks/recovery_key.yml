@@ -3,7 +3,7 @@
 # controller has it, so the next run completes an interrupted one.
 - name: Read the status of the recovery key
   ansible.builtin.command:
-    argv: [rostra, recovery-key, status, -format=json, "-token-file={{ rostra_token_file }}"]
+    argv: [rostra, recovery-key, status, -format=json, "-token-file={{ rostra_model.token_file }}"]
   environment: &api
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   register: rostra_key_status
@@ -18,12 +18,12 @@
       - -ec
       - rm -f "$0"; rostra recovery-key create -replace -format=json -token-file="$1" "$0"
       - "{{ rostra_new_recovery_key }}"
-      - "{{ rostra_token_file }}"
+      - "{{ rostra_model.token_file }}"
   environment: *api
   register: rostra_key_created
   when:
     - rostra_key_status.rc | default(1) == 0
-    - rostra_replace_recovery_key | bool or not (rostra_key_status.stdout | from_json).ID
+    - rostra_model.replace_recovery_key or not (rostra_key_status.stdout | from_json).ID
   changed_when: rostra_key_created.rc == 0
   failed_when: rostra_key_created.rc != 0 and 'level' not in rostra_key_created.stderr # some servers are not upgraded yet
 
@@ -40,12 +40,24 @@
     get_checksum: false
   register: rostra_key_waiting
 
+- name: Choose its directory on the controller
+  rostra.rostra.rostra_inventory:
+    step: place_key
+  register: rostra_key_place
+
+- name: Say that the recovery key stays on the server
+  ansible.builtin.debug:
+    msg: >-
+      The recovery key is only in {{ rostra_new_recovery_key }} on {{ inventory_hostname }}, because {{ rostra_key_place.obstacle }}.
+      You need it if all servers are lost. Move it to a safe place, or set rostra_recovery_key_dir to a directory that lasts.
+  when: rostra_key_waiting.stat.exists and rostra_key_place.obstacle | length > 0
+
 - name: Move the recovery key to the controller
-  when: rostra_key_waiting.stat.exists and rostra_key_id | length > 0 and not ansible_check_mode
+  when: rostra_key_waiting.stat.exists and not rostra_key_place.obstacle and rostra_key_id | length > 0 and not ansible_check_mode
   vars:
     rostra_key_id: >-
       {{ ((rostra_key_created.stdout | default('', true) or rostra_key_status.stdout | default('{}', true)) | from_json).ID | default('') }}
-    rostra_key_dir: "{{ [rostra_here, rostra_recovery_key_dir] | path_join | normpath }}"
+    rostra_key_dir: "{{ rostra_key_place.directory }}"
     rostra_key_copy: "{{ rostra_key_dir }}/rostra-recovery-{{ rostra_key_id }}.key"
   block:
     - name: Read the key
@@ -60,6 +72,7 @@
         creates: "{{ rostra_key_dir }}"
       delegate_to: localhost
       become: false
+      vars: {ansible_become: false} # an inventory variable would override the keyword
 
     - name: Save it on the controller
       ansible.builtin.copy:
@@ -69,6 +82,7 @@
         force: false
       delegate_to: localhost
       become: false
+      vars: {ansible_become: false} # an inventory variable would override the keyword
       no_log: true
       diff: false
 

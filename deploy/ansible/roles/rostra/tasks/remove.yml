@@ -8,7 +8,7 @@
 - name: Remove the server {{ rostra_gone }}
   rostra.rostra.rostra_node:
     address: "{{ rostra_api }}"
-    token_file: "{{ rostra_token_file }}"
+    token_file: "{{ rostra_model.token_file }}"
     name: "{{ rostra_gone }}"
     state: absent
     force: true

@@ -9,11 +9,11 @@
   block:
     - name: Read the conditions
       ansible.builtin.import_tasks: earlier_proxies.yml
-      when: not rostra_restart_all | bool
+      when: not rostra_model.restart_all
 
     - name: Find replaced libraries
       ansible.builtin.command:
-        argv: [rostra, doctor, -format=json, "-config-dir={{ rostra_config_dir }}"]
+        argv: [rostra, doctor, -format=json, "-config-dir={{ rostra_model.config_dir }}"]
       register: rostra_examined
       changed_when: false
       failed_when: rostra_examined.stdout | length == 0
@@ -22,11 +22,11 @@
 - name: Decide whether to restart the host
   ansible.builtin.set_fact:
     rostra_restart_reason: >-
-      {{ 'an earlier restart did not finish' if rostra_unfinished.stat.exists else 'rostra_restart_all is set' if rostra_restart_all | bool
-      else (rostra_due_for_node + (rostra_due_for_proxies if rostra_restart_proxies | bool else [])) | join('; ') }}
+      {{ 'an earlier restart did not finish' if rostra_unfinished.stat.exists else 'rostra_restart_all is set' if rostra_model.restart_all
+      else (rostra_due_for_node + (rostra_due_for_proxies if rostra_model.restart_proxies else [])) | join('; ') }}
     rostra_drains: >-
-      {{ not rostra_unfinished.stat.exists and rostra_restart_proxies | bool
-      and (rostra_restart_all | bool or rostra_due_for_proxies | length > 0) }}
+      {{ not rostra_unfinished.stat.exists and rostra_model.restart_proxies
+      and (rostra_model.restart_all or rostra_due_for_proxies | length > 0) }}
   vars:
     rostra_libraries: >-
       {{ (rostra_examined.stdout | from_json).Findings | selectattr('Name', 'eq', 'libraries') | map(attribute='Found')
@@ -51,7 +51,7 @@
 
     - name: Validate the configuration
       ansible.builtin.command:
-        argv: [rostra, validate, -quiet, "{{ rostra_config_dir }}"]
+        argv: [rostra, validate, -quiet, "{{ rostra_model.config_dir }}"]
       changed_when: false
 
     - name: Record the healthy state
@@ -62,14 +62,14 @@
 
         - name: Save the passing checks
           ansible.builtin.copy:
-            dest: "{{ rostra_install_dir }}/restarting.json"
+            dest: "{{ rostra_model.install_dir }}/restarting.json"
             content: >-
               {{ {'passing': rostra_checks_now.passing, 'drains': rostra_drains | bool, 'proxy_faults': rostra_proxy_faults} | to_json }}
             mode: "0600"
 
     - name: Read the state from before the restart
       ansible.builtin.slurp:
-        src: "{{ rostra_install_dir }}/restarting.json"
+        src: "{{ rostra_model.install_dir }}/restarting.json"
       register: rostra_kept
 
     - name: Restart behind the health gates
@@ -79,14 +79,14 @@
 
     - name: Mark the restart as finished
       ansible.builtin.file:
-        path: "{{ rostra_install_dir }}/restarting.json"
+        path: "{{ rostra_model.install_dir }}/restarting.json"
         state: absent
 
   # The whole batch gets here, but only the hosts that failed have `ansible_failed_task`.
   rescue:
     - name: Mark the restart as finished if this host has passed the last gate # only that gate's request has `hold`
       ansible.builtin.file:
-        path: "{{ rostra_install_dir }}/restarting.json"
+        path: "{{ rostra_model.install_dir }}/restarting.json"
         state: absent
       when: ansible_failed_task is not defined and rostra_open_request.hold is defined and 'error' not in rostra_answer
 

@@ -17,11 +17,11 @@
         argv: [rostra, maint, "-http-addr={{ rostra_api }}", -enable, "-reason={{ rostra_drain_reason }}"]
       register: rostra_drained
       changed_when: true
-      when: rostra_drain_seconds | int > 0 and rostra_maintenance | length == 0
+      when: rostra_model.drain_seconds > 0 and rostra_maintenance | length == 0
 
     - name: Let the calls in progress finish
       ansible.builtin.wait_for:
-        timeout: "{{ rostra_drain_seconds }}"
+        timeout: "{{ rostra_model.drain_seconds }}"
 
     - name: Restart the proxies
       ansible.builtin.systemd_service:
@@ -30,10 +30,10 @@
 
     - name: Wait until the proxies serve again # maintenance mode fails their checks, so those cannot tell
       ansible.builtin.command:
-        argv: [rostra, doctor, -format=json, "-config-dir={{ rostra_config_dir }}"]
+        argv: [rostra, doctor, -format=json, "-config-dir={{ rostra_model.config_dir }}"]
       register: rostra_examined
       until: rostra_proxy_faults is subset(rostra_before.proxy_faults)
-      retries: "{{ rostra_upgrade_timeout | int // 3 + 1 }}"
+      retries: "{{ rostra_model.upgrade_timeout // 3 + 1 }}"
       delay: 2
       changed_when: false
       failed_when: false

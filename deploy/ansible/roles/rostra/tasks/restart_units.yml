@@ -5,11 +5,11 @@
     name: rostra-server.service
     state: restarted
     daemon_reload: true
-  when: rostra_is_server
+  when: rostra_model.is_server
 
 - name: Wait for the server # the agent may be holding requests for it, which a restart would drop
   ansible.builtin.include_tasks: healthy.yml
-  when: rostra_is_server
+  when: rostra_model.is_server
 
 - name: Restart the agent
   ansible.builtin.systemd_service:
@@ -19,13 +19,13 @@
 
 - name: Remove the offline state if this version cannot keep it current
   ansible.builtin.file:
-    path: "{{ rostra_data_dir }}/offline"
+    path: "{{ rostra_model.data_dir }}/offline"
     state: absent
   when: "'mesh' in rostra_configured.unsupported | default([])"
 
 - name: Remove the stored services and keys if this version cannot keep them current
   ansible.builtin.file:
-    path: "{{ rostra_data_dir }}/offline/{{ rostra_stored_file }}"
+    path: "{{ rostra_model.data_dir }}/offline/{{ rostra_stored_file }}"
     state: absent
   loop: [catalog, keys]
   loop_control:
@@ -45,5 +45,5 @@
     rostra_request:
       passing: "{{ rostra_before.passing }}"
       may_be_gone: "{{ rostra_configured.config_changed | default(false) }}" # the inventory may have removed a service
-      hold: "{{ rostra_upgrade_hold if rostra_before.passing | length > 1 else 0 }}" # one is the node's own
-      timeout: "{{ rostra_upgrade_timeout }}"
+      hold: "{{ rostra_model.upgrade_hold if rostra_before.passing | length > 1 else 0 }}" # one is the node's own
+      timeout: "{{ rostra_model.upgrade_timeout }}"

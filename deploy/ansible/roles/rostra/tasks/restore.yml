@@ -4,18 +4,18 @@
 
 - name: Upload the snapshot from the controller
   ansible.builtin.copy:
-    src: "{{ [rostra_here, rostra_snapshot] | path_join }}"
-    dest: "{{ rostra_backup_dir }}/"
+    src: "{{ [rostra_model.here, rostra_model.snapshot] | path_join }}"
+    dest: "{{ rostra_model.backup_dir }}/"
     owner: root
     group: root
     mode: "0600"
     directory_mode: "0700"
-  when: "'/' in rostra_snapshot and inventory_hostname == rostra_operator_host"
+  when: "'/' in rostra_model.snapshot and inventory_hostname == rostra_operator_host"
 
 - name: Look for snapshots
   ansible.builtin.find:
-    paths: "{{ rostra_backup_dir }}"
-    patterns: "{{ (rostra_snapshot | basename) or 'rostra-*.snap' }}"
+    paths: "{{ rostra_model.backup_dir }}"
+    patterns: "{{ (rostra_model.snapshot | basename) or 'rostra-*.snap' }}"
   register: rostra_snapshots
 
 - name: Remember the newest one here
@@ -31,16 +31,16 @@
 
 - name: Require a snapshot
   ansible.builtin.assert:
-    that: rostra_file | length > 0 or (ansible_check_mode and '/' in rostra_snapshot)
+    that: rostra_file | length > 0 or (ansible_check_mode and '/' in rostra_model.snapshot)
     quiet: true
     fail_msg: >-
-      no server has {{ (rostra_snapshot | basename) or 'a snapshot' }} in {{ rostra_backup_dir }}: give one that is on the
+      no server has {{ (rostra_model.snapshot | basename) or 'a snapshot' }} in {{ rostra_model.backup_dir }}: give one that is on the
       controller, as -e rostra_snapshot=./FILE
   run_once: true
 
 - name: Explain that check mode cannot preview a file on the controller
   ansible.builtin.debug:
-    msg: "{{ rostra_snapshot }} must be uploaded for a preview. Run without --check: that previews it, and restores nothing"
+    msg: "{{ rostra_model.snapshot }} must be uploaded for a preview. Run without --check: that previews it, and restores nothing"
   run_once: true
   when: not rostra_file
 
@@ -49,9 +49,9 @@
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   vars:
-    rostra_restoring: [rostra, snapshot, restore, "-keep={{ rostra_restore_keep }}", "-token-file={{ rostra_token_file }}"]
+    rostra_restoring: [rostra, snapshot, restore, "-keep={{ rostra_model.restore_keep }}", "-token-file={{ rostra_model.token_file }}"]
     rostra_is_same: "{{ rostra_preview.stdout_lines | reject('match', 'Unchanged') | length == 0 }}"
-    rostra_before: "{{ rostra_backup_dir }}/before-restore-{{ rostra_preview.end | regex_replace('[^0-9]', '') }}.snap"
+    rostra_before: "{{ rostra_model.backup_dir }}/before-restore-{{ rostra_preview.end | regex_replace('[^0-9]', '') }}.snap"
   block:
     - name: Read which datacenter it is from
       ansible.builtin.command:
@@ -59,16 +59,16 @@
       register: rostra_inspected
       changed_when: false
       check_mode: false
-      when: rostra_has_sites
+      when: rostra_model.has_sites
 
     - name: Refuse a snapshot of another site
       ansible.builtin.assert:
-        that: rostra_inspected.stdout is search('(?m)^ *Cluster .* [(]' ~ (rostra_datacenter | regex_escape) ~ '[)]$')
+        that: rostra_inspected.stdout is search('(?m)^ *Cluster .* [(]' ~ (rostra_model.datacenter | regex_escape) ~ '[)]$')
         quiet: true
         fail_msg: >-
-          {{ rostra_file }} is a snapshot of another datacenter than {{ rostra_datacenter }}. Name one of {{ rostra_datacenter }}
+          {{ rostra_file }} is a snapshot of another datacenter than {{ rostra_model.datacenter }}. Name one of {{ rostra_model.datacenter }}
           with -e rostra_snapshot, and do not share rostra_backup_dir between sites
-      when: rostra_has_sites
+      when: rostra_model.has_sites
 
     - name: Verify it, and compare it with the current state
       ansible.builtin.command:
@@ -84,14 +84,14 @@
     - name: Explain how to restore it
       ansible.builtin.debug:
         msg: Nothing was restored. To replace the current state with this snapshot, run the play again with -e rostra_restore=yes
-      when: not rostra_restore | bool
+      when: not rostra_model.restore
 
     - name: Replace the current state
-      when: rostra_restore | bool and not ansible_check_mode and not rostra_is_same
+      when: rostra_model.restore and not ansible_check_mode and not rostra_is_same
       block:
         - name: Save the current state
           ansible.builtin.command:
-            argv: [rostra, snapshot, save, "-token-file={{ rostra_token_file }}", "{{ rostra_before }}"]
+            argv: [rostra, snapshot, save, "-token-file={{ rostra_model.token_file }}", "{{ rostra_before }}"]
           changed_when: true
 
         - name: Restore

@@ -17,4 +17,4 @@
     rostra_step: restore_agent_tokens
     rostra_request:
       sealed: "{{ rostra_sealed.stdout }}"
-      services: "{{ rostra_all_services | map(attribute='name') | map('string') | list }}"
+      services: "{{ rostra_model.service_names }}"

@@ -1,12 +1,8 @@
 ---
 # Takes servers out that the inventory does not name any more. With `rostra_only_dead` only those that do not answer.
-- name: Record this server's node name
-  ansible.builtin.set_fact:
-    rostra_called: "{{ rostra_node_name }}"
-
 - name: List the servers of the cluster
   ansible.builtin.command:
-    argv: [rostra, operator, autopilot, state, -format=json, "-token-file={{ rostra_token_file }}"]
+    argv: [rostra, operator, autopilot, state, -format=json, "-token-file={{ rostra_model.token_file }}"]
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   register: rostra_listed
@@ -19,15 +15,14 @@
   vars:
     # All of the inventory, also those that this run leaves out, or that cannot be reached.
     rostra_wanted_servers: >-
-      {{ rostra_site_servers | map('split', '.') | map('first') | list
-      + rostra_site_servers | map('extract', hostvars) | selectattr('rostra_node_name', 'defined')
-      | map(attribute='rostra_node_name') | list + ansible_play_hosts | map('extract', hostvars, 'rostra_called') | list }}
+      {{ rostra_model.site_servers | map('extract', rostra_fleet.node_names) | list
+      + rostra_model.site_servers | map('extract', hostvars, 'inventory_hostname_short') | list }}
     rostra_now: "{{ rostra_listed.stdout | default('{}') | from_json }}"
     rostra_unwanted: "{{ (rostra_now.Servers | default({})).values() | rejectattr('Name', 'in', rostra_wanted_servers) | list }}"
   block:
     - name: Transfer leadership to a remaining server # no play opens a departing server's firewall to new servers
       ansible.builtin.command:
-        argv: [rostra, operator, raft, transfer-leader, "-id={{ rostra_node_name }}", "-token-file={{ rostra_token_file }}"]
+        argv: [rostra, operator, raft, transfer-leader, "-id={{ rostra_model.node_name }}", "-token-file={{ rostra_model.token_file }}"]
       environment:
         CONSUL_HTTP_ADDR: "{{ rostra_api }}"
       changed_when: true

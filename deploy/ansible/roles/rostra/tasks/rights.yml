@@ -4,14 +4,8 @@
   vars:
     rostra_step: permit_agents
     rostra_request:
-      services: "{{ rostra_own_names + rostra_linked_names + rostra_host.imported_services }}"
-      gateway: "{{ rostra_mesh_gateway | bool }}"
-    rostra_own_names: "{{ rostra_all_services | map(attribute='name') | map('string') | list }}"
-    # A terminating gateway shows the leaf of each service for which it stands.
-    rostra_linked_names: >-
-      {{ rostra_config_entries | selectattr('Services', 'defined') | selectattr('Kind', 'eq', 'terminating-gateway')
-      | selectattr('Name', 'in', rostra_own_names) | map(attribute='Services') | flatten | map(attribute='Name')
-      | reject('eq', '*') | list }}
+      services: "{{ rostra_model.permitted_services + rostra_host.imported_services }}"
+      gateway: "{{ rostra_model.mesh_gateway }}"
 
 - name: Register the services now # the agent would otherwise retry within 15 s
   ansible.builtin.command:

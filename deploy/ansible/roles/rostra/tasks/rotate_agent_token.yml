@@ -3,7 +3,7 @@
 # The hosts with the same `rostra_batch` run this file together, so that the short-lived tokens do not expire.
 - name: Read the node certificate
   ansible.builtin.command: # nothing else of the file: the agent's user could make it a link to a secret
-    argv: [sed, -n, "/BEGIN CERTIFICATE/,/END CERTIFICATE/p", "{{ rostra_data_dir }}/tls/issued.pem"] # noqa: command-instead-of-module
+    argv: [sed, -n, "/BEGIN CERTIFICATE/,/END CERTIFICATE/p", "{{ rostra_model.data_dir }}/tls/issued.pem"] # noqa: command-instead-of-module
   register: rostra_receiver
   changed_when: false
   check_mode: false
@@ -25,7 +25,7 @@
         rostra tls unseal -key="$1" "$0"; exec <"$0"; rm "$0"; read -r ROSTRA_HTTP_TOKEN; export ROSTRA_HTTP_TOKEN;
         unset ROSTRA_HTTP_TOKEN_FILE; rostra acl set-agent-token agent -
       - "{{ rostra_on_the_way }}"
-      - "{{ rostra_data_dir }}/tls/node.key"
+      - "{{ rostra_model.data_dir }}/tls/node.key"
     stdin: "{{ rostra_answer.sealed | default('') }}"
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"

@@ -1,7 +1,7 @@
 ---
 - name: Rotate the cluster CA # every node gets a new certificate before the previous CA is retired
   ansible.builtin.command:
-    argv: [rostra, operator, cluster-ca, rotate, "-token-file={{ rostra_token_file }}"]
+    argv: [rostra, operator, cluster-ca, rotate, "-token-file={{ rostra_model.token_file }}"]
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   delegate_to: "{{ rostra_operator_host }}"
@@ -22,7 +22,7 @@
   block:
     - name: Read the mesh CA's status
       ansible.builtin.command:
-        argv: [rostra, connect, ca, status, -format=json, "-token-file={{ rostra_token_file }}"]
+        argv: [rostra, connect, ca, status, -format=json, "-token-file={{ rostra_model.token_file }}"]
       register: rostra_mesh_ca
       changed_when: false
       check_mode: false
@@ -30,7 +30,7 @@
 
     - name: Start a rotation unless one is in progress
       ansible.builtin.command:
-        argv: [rostra, connect, ca, rotate, -detach, "-token-file={{ rostra_token_file }}"]
+        argv: [rostra, connect, ca, rotate, -detach, "-token-file={{ rostra_model.token_file }}"]
       changed_when: true
       when:
         - (rostra_mesh_ca.stdout | from_json).MakesRoots

@@ -24,7 +24,7 @@
       vars:
         rostra_step: delete_described_tokens
         rostra_request:
-          description: rostra-dns-temporary on {{ rostra_node_name }}
+          description: rostra-dns-temporary on {{ rostra_model.node_name }}
 
     - name: Remove its file
       ansible.builtin.file:

@@ -11,7 +11,7 @@
 
 - name: Identify the current management token
   ansible.builtin.command:
-    argv: [sh, -c, 'rostra acl token read -self -token-file="$0" | grep ^AccessorID', "{{ rostra_token_file }}"]
+    argv: [sh, -c, 'rostra acl token read -self -token-file="$0" | grep ^AccessorID', "{{ rostra_model.token_file }}"]
   environment:
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   delegate_to: "{{ rostra_primary_host }}"
@@ -23,11 +23,11 @@
 - name: Create the new management token
   rostra.rostra.rostra_acl_token:
     address: "{{ rostra_api }}"
-    token_file: "{{ rostra_token_file }}"
+    token_file: "{{ rostra_model.token_file }}"
     accessor_id: "{{ rostra_present.stdout | split | last | to_uuid }}"
     description: "{{ rostra_management_purpose }} {{ rostra_present.stdout | split | last }}"
     policies: [global-management]
-    secret_file: "{{ rostra_token_file }}.next"
+    secret_file: "{{ rostra_model.token_file }}.next"
   delegate_to: "{{ rostra_primary_host }}"
   run_once: true
   register: rostra_next
@@ -37,7 +37,7 @@
   block:
     - name: Wait until every site has replicated the new token
       ansible.builtin.command:
-        argv: [sh, -c, 'rostra acl token list -token-file="$0" | grep -q "$1"', "{{ rostra_token_file }}", "{{ rostra_next.accessor_ids | first }}"]
+        argv: [sh, -c, 'rostra acl token list -token-file="$0" | grep -q "$1"', "{{ rostra_model.token_file }}", "{{ rostra_next.accessor_ids | first }}"]
       environment:
         CONSUL_HTTP_ADDR: "{{ rostra_api }}"
       register: rostra_replicated
@@ -45,24 +45,28 @@
       retries: 30
       delay: 1
       changed_when: false
-      when: rostra_is_follower
+      when: rostra_model.is_follower
 
     - name: Copy the new token to the other servers
       ansible.builtin.include_tasks: hand_over.yml
       vars:
-        rostra_handed: {from: "{{ rostra_primary_host }}", file: "{{ rostra_token_file }}.next", to: "{{ inventory_hostname }}", as: "{{ rostra_token_file }}"}
+        rostra_handed:
+          from: "{{ rostra_primary_host }}"
+          file: "{{ rostra_model.token_file }}.next"
+          to: "{{ inventory_hostname }}"
+          as: "{{ rostra_model.token_file }}"
       when: inventory_hostname != rostra_primary_host
 
     - name: Activate the new token
       ansible.builtin.command:
-        argv: [mv, "{{ rostra_token_file }}.next", "{{ rostra_token_file }}"]
+        argv: [mv, "{{ rostra_model.token_file }}.next", "{{ rostra_model.token_file }}"]
       delegate_to: "{{ rostra_primary_host }}"
       run_once: true
       changed_when: true
 
     - name: Find the previous management tokens
       ansible.builtin.command:
-        argv: [rostra, acl, token, list, -format=json, "-token-file={{ rostra_token_file }}"]
+        argv: [rostra, acl, token, list, -format=json, "-token-file={{ rostra_model.token_file }}"]
       environment:
         CONSUL_HTTP_ADDR: "{{ rostra_api }}"
       delegate_to: "{{ rostra_primary_host }}"
@@ -73,7 +77,7 @@
     - name: Delete the previous management tokens # including the one that an interrupted run left, which the description names
       rostra.rostra.rostra_acl_token:
         address: "{{ rostra_api }}"
-        token_file: "{{ rostra_token_file }}"
+        token_file: "{{ rostra_model.token_file }}"
         accessor_id: "{{ item }}"
         state: absent
       loop: >-

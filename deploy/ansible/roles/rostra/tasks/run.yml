@@ -1,6 +1,6 @@
 ---
 - name: Start the units, or reload their configuration
   rostra.rostra.rostra_start:
-    installation: "{{ rostra_installation }}"
+    installation: "{{ rostra_model.installation }}"
     host: "{{ inventory_hostname }}"
-    units: "{{ rostra_units }}"
+    units: "{{ rostra_model.units }}"

@@ -1,4 +1,8 @@
 ---
+- name: Read the variables again # this role may have other parameters
+  ansible.builtin.include_tasks: model.yml
+  when: rostra_is_prepared is defined
+
 - name: Prepare the host
   ansible.builtin.include_tasks: main.yml
   when: rostra_is_prepared is not defined
@@ -28,12 +32,12 @@
 
 - name: Follow the primary datacenter
   ansible.builtin.include_tasks: follow.yml
-  when: rostra_is_follower and inventory_hostname == rostra_operator_host
+  when: rostra_model.is_follower and inventory_hostname == rostra_operator_host
 
 - name: Create the management token and this host's agent token
   rostra.rostra.rostra_acl_bootstrap:
     address: "{{ rostra_api }}"
-    token_file: "{{ rostra_token_file }}"
+    token_file: "{{ rostra_model.token_file }}"
   when: inventory_hostname == rostra_operator_host
 
 - name: Join the cluster
@@ -46,7 +50,7 @@
 
 - name: Check for the management token
   ansible.builtin.stat:
-    path: "{{ rostra_token_file }}"
+    path: "{{ rostra_model.token_file }}"
     checksum_algorithm: sha256
   delegate_to: "{{ item }}"
   loop: "{{ [inventory_hostname, rostra_operator_host] | unique }}"
@@ -54,7 +58,7 @@
 
 - name: Create the directory for the management token
   ansible.builtin.file:
-    path: "{{ rostra_token_file | dirname }}"
+    path: "{{ rostra_model.token_file | dirname }}"
     state: directory
     owner: root
     group: root
@@ -64,7 +68,11 @@
 - name: Copy the management token to this server
   ansible.builtin.include_tasks: hand_over.yml
   vars:
-    rostra_handed: {from: "{{ rostra_operator_host }}", file: "{{ rostra_token_file }}", to: "{{ inventory_hostname }}", as: "{{ rostra_token_file }}"}
+    rostra_handed:
+      from: "{{ rostra_operator_host }}"
+      file: "{{ rostra_model.token_file }}"
+      to: "{{ inventory_hostname }}"
+      as: "{{ rostra_model.token_file }}"
   when: rostra_token.results | map(attribute='stat.checksum', default='') | unique | length > 1
 
 - name: Wait until all servers are healthy

@@ -5,21 +5,21 @@
     quiet: true
     fail_msg: >-
       Consul was not stopped: {{ rostra_operator_host }} runs no Consul agent to copy keys, ACLs and intentions from. Name a server
-      that does with -e rostra_operator_host=…, or, if an earlier run has copied them, stop {{ rostra_consul_unit }} here by hand
+      that does with -e rostra_operator_host=…, or, if an earlier run has copied them, stop {{ rostra_model.consul_unit }} here by hand
 
 - name: Take over all checks # applied when the agent restarts; until then, services report to Consul
   ansible.builtin.command:
-    argv: "{{ rostra_migrate_agent + ['-take-over'] }}"
+    argv: "{{ rostra_model.migrate_agent + ['-take-over'] }}"
   when: rostra_consul.rc == 0
   register: rostra_taken
   changed_when: not rostra_taken.stdout.startswith('Unchanged')
 
 - name: Write the configuration with Consul's ports
   rostra.rostra.rostra_configure:
-    installation: "{{ rostra_installation }}"
+    installation: "{{ rostra_model.installation }}"
     config: "{{ rostra_agent_config | to_json }}"
     file: rostra.json.next
-    max_feature_level: "{{ rostra_max_feature_level }}"
+    max_feature_level: "{{ rostra_model.max_feature_level }}"
   when: rostra_consul.rc == 0
 
 - name: Switch from Consul to Rostra
@@ -38,8 +38,8 @@
             mv "$2.next" "$2"
             systemctl restart rostra.service
           - sh
-          - "{{ rostra_consul_unit }}"
-          - "{{ rostra_config_dir }}/rostra.json"
+          - "{{ rostra_model.consul_unit }}"
+          - "{{ rostra_model.config_dir }}/rostra.json"
       changed_when: true
 
   rescue:
@@ -50,8 +50,8 @@
           - -c
           - mv "$2.former" "$2"; systemctl stop rostra.service; systemctl enable --now "$1"; systemctl start rostra.service
           - sh
-          - "{{ rostra_consul_unit }}"
-          - "{{ rostra_config_dir }}/rostra.json"
+          - "{{ rostra_model.consul_unit }}"
+          - "{{ rostra_model.config_dir }}/rostra.json"
       changed_when: true
 
     - name: Report the rollback
@@ -60,5 +60,5 @@
 
 - name: Remove the previous configuration
   ansible.builtin.file:
-    path: "{{ rostra_config_dir }}/rostra.json.former"
+    path: "{{ rostra_model.config_dir }}/rostra.json.former"
     state: absent

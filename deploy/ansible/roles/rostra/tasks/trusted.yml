@@ -2,7 +2,7 @@
 # Sets `rostra_trusted_cas`, which is empty on a host that is unreachable or has not joined a cluster.
 - name: Read which cluster CAs this client trusts
   ansible.builtin.command:
-    argv: [runuser, "--user={{ rostra_user }}", --, cat, "{{ rostra_data_dir }}/tls/trust.json"]
+    argv: [runuser, "--user={{ rostra_model.user }}", --, cat, "{{ rostra_model.data_dir }}/tls/trust.json"]
   register: rostra_trust
   changed_when: false
   failed_when: false

@@ -1,7 +1,7 @@
 ---
 - name: Check for an unfinished restart
   ansible.builtin.stat:
-    path: "{{ rostra_install_dir }}/restarting.json"
+    path: "{{ rostra_model.install_dir }}/restarting.json"
   register: rostra_unfinished
 
 - name: Group the hosts with an unfinished restart

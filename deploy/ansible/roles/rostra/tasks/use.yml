@@ -8,16 +8,16 @@
       - --yes
       - --allow-downgrades
       - --option=Dpkg::Options::=--force-confold
-      - "{{ rostra_install_dir }}/{{ rostra_used }}"
+      - "{{ rostra_model.install_dir }}/{{ rostra_used }}"
   environment:
     DEBIAN_FRONTEND: noninteractive
     SYSTEMD_OFFLINE: "{{ 0 if rostra_is_first_use | default(false) else 1 }}" # 1: the package leaves the restart to upgrade.yml
   changed_when: true
-  when: rostra_is_packaged
+  when: rostra_model.is_packaged
 
 - name: Record the active version
   ansible.builtin.file:
     src: "{{ rostra_used }}"
-    dest: "{{ rostra_install_dir }}/current"
+    dest: "{{ rostra_model.install_dir }}/current"
     state: link
     force: true

@@ -18,6 +18,11 @@
     group: "{{ rostra_monitoring_user }}"
     mode: "0750"
 
+- name: Read the variables
+  ansible.builtin.include_role:
+    name: rostra.rostra.rostra
+    tasks_from: model.yml
+
 - name: Create a read-only token
   ansible.builtin.include_role:
     name: rostra.rostra.rostra

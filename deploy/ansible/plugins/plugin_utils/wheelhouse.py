@@ -1,40 +1,6 @@
-"""The filter that chooses a host's wheelhouse and Python."""
+"""Choose a host's archive and Python. An archive is judged by the names of its wheels, not by its own name."""
 
 from __future__ import annotations
-
-DOCUMENTATION = r"""
-name: rostra_wheelhouse
-short_description: Choose the wheelhouse and the Python for a host
-version_added: 0.5.0
-description:
-  - Internal to the role C(rostra). It judges an archive by the names of its wheels, not by its own name.
-author:
-  - The authors of Rostra (@rostra)
-positional: host, envoy
-options:
-  _input:
-    description: The path of an archive on the controller, or a pattern that matches up to 32 of them.
-    type: str
-    required: true
-  host:
-    description: The result of M(rostra.rostra.rostra_host_info), or none to check only the archives.
-    type: dict
-    required: true
-  envoy:
-    description: Whether the host needs Envoy from the archive.
-    type: bool
-    required: true
-"""
-
-EXAMPLES = r"""
-choice: "{{ '/srv/rostra-0.5.0-py*.tar.gz' | rostra.rostra.rostra_wheelhouse(inspected.host, false) }}"
-"""
-
-RETURN = r"""
-_value:
-  description: The paths C(archive) and C(python) and the C(wheels) to install, or else a C(problem) with its remedy.
-  type: dict
-"""
 
 import glob
 import os
@@ -127,6 +93,7 @@ def explain(pattern: str, host: dict[str, Any], envoy: bool) -> str:
 
 
 def choose(pattern: str, host: dict[str, Any] | None, envoy: bool) -> dict[str, Any]:
+    """Return the `archive`, `python` and `wheels` for a host, or a `problem`. Without a host, check only the files."""
     try:
         archives = find_archives(pattern)
     except ValueError as error:
@@ -138,10 +105,3 @@ def choose(pattern: str, host: dict[str, Any] | None, envoy: bool) -> dict[str, 
             if chosen := fitting(wheels, python["version"], host, envoy):
                 return {"archive": archive, "python": python["path"], "wheels": chosen}
     return {"problem": explain(pattern, host, envoy)}
-
-
-class FilterModule:
-    """The filters of this file, as Ansible loads them."""
-
-    def filters(self) -> dict[str, object]:
-        return {"rostra_wheelhouse": choose}

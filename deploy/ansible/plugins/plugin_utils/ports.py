@@ -1,44 +1,6 @@
-"""The filter that lists the ports on which a host's agent and proxies listen."""
+"""List the ports on which a host's agent and proxies listen."""
 
 from __future__ import annotations
-
-DOCUMENTATION = r"""
-name: rostra_ports
-short_description: List the ports of a host's agent and proxies
-version_added: 0.5.0
-description:
-  - Internal to the role C(rostra).
-author:
-  - The authors of Rostra (@rostra)
-positional: entries, ephemeral
-options:
-  _input:
-    description: The agent's settings C(server), C(ports) and C(services).
-    type: dict
-    required: true
-  entries:
-    description: The configuration entries, for the listeners of gateways.
-    type: list
-    elements: dict
-    required: true
-  ephemeral:
-    description: The host's first and last ephemeral port.
-    type: list
-    elements: int
-    required: true
-"""
-
-EXAMPLES = r"""
-ports: "{{ {'server': true, 'ports': {}, 'services': []} | rostra.rostra.rostra_ports([], [1024, 65535]) }}"
-"""
-
-RETURN = r"""
-_value:
-  description:
-    - C(cluster) has the TLS ports and ranges that other nodes connect to.
-    - C(ephemeral) has all listening ports and ranges that the kernel could give to an outbound connection.
-  type: dict
-"""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -87,6 +49,7 @@ def within(ports: list[Any], lowest: int, highest: int) -> list[str]:
 
 
 def ports_of(config: dict[str, Any], entries: list[Any], ephemeral: list[int]) -> dict[str, list[str]]:
+    """Return the TLS ports that other nodes connect to as `cluster`, and all ports in the range `ephemeral`."""
     ports = {**DEFAULTS, **config["ports"]}
     services = list(values_at(config, "services"))
     proxies = [*values_at(services, "connect.sidecarservice"), *having(services, "kind", MUTUAL_TLS_KINDS)]
@@ -99,10 +62,3 @@ def ports_of(config: dict[str, Any], entries: list[Any], ephemeral: list[int]) -
     others += [port for path in PROXY_PORTS for port in values_at(proxies, f"proxy.{path}")]
     others += values_at(having(entries, "name", list(values_at(services, "name"))), "listeners.port")
     return {"cluster": within(cluster, 1, 65535), "ephemeral": within(cluster + others, *ephemeral)}
-
-
-class FilterModule:
-    """The filters of this file, as Ansible loads them."""
-
-    def filters(self) -> dict[str, object]:
-        return {"rostra_ports": ports_of}

@@ -1,0 +1,138 @@
+"""The documented `rostra_*` variables, and their conversion to the types in the roles' argument specifications."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from ansible.module_utils.common.validation import check_type_bool, check_type_dict, check_type_int
+from ansible.module_utils.common.yaml import yaml_load
+
+from ..module_utils.shapes import as_list
+
+PREFIX = "rostra_"
+COLLECTION = Path(__file__).resolve().parents[2]
+
+
+def _options(role: str) -> dict[str, Any]:
+    document = yaml_load((COLLECTION / "roles" / role / "meta/argument_specs.yml").read_text())
+    return document["argument_specs"]["main"]["options"]
+
+
+#: The specification and the default of each variable of the role `rostra`.
+SPECS = {**_options("rostra"), "rostra_monitoring": {"type": "bool"}}
+DEFAULTS = {**yaml_load((COLLECTION / "roles/rostra/defaults/main.yml").read_text()), "rostra_monitoring": False}
+#: The variables of the roles that also work without the role `rostra`. These read them unconverted.
+OF_OTHER_ROLES = {
+    name: spec
+    for role in ("rostra_dns", "rostra_monitoring")
+    for name, spec in _options(role).items()
+    if name not in SPECS
+}
+#: Playbooks read these in keywords, before any task runs.
+OF_PLAYBOOKS = ("rostra_agents_at_once", "rostra_destroy")
+#: Lists whose items cannot contain a comma, so that `-e rostra_lost=s2,s3` has two.
+_COMMA_SEPARATED = (
+    "rostra_lost",
+    "rostra_datacenters",
+    "rostra_outbound_only_datacenters",
+    "rostra_consul_cluster_addresses",
+)
+_TYPE_NAMES = {
+    "bool": "true or false",
+    "int": "a whole number",
+    "dict": "a mapping",
+    "str": "one value",
+    "path": "one path",
+}
+
+
+class Invalid(Exception):
+    """A variable has no usable value. The message begins with its name, and says what to do."""
+
+
+class Variables:
+    """One host's variables. `render` evaluates the templates in a value, and raises ValueError if it cannot."""
+
+    def __init__(self, raw: Mapping[str, Any], render: Callable[[Any], Any] = lambda value: value) -> None:
+        self.raw = raw
+        self._render = render
+
+    def is_default(self, name: str) -> bool:
+        """Return whether a variable is absent, or is written exactly like its default."""
+        value = self.raw.get(name)
+        is_comparable = isinstance(value, (str, int, list, dict))  # comparing a value from Vault would decrypt it
+        return value is None or (is_comparable and value == DEFAULTS.get(name))
+
+    def get(self, name: str) -> Any:
+        """Return a variable as plain data, or None if it is absent or has no value. Raises Invalid."""
+        try:
+            return self._render(self.raw[name]) if name in self.raw else None
+        except ValueError as error:
+            raise Invalid(f"{name} cannot be evaluated: {error}") from None
+
+    def converted(self, name: str) -> Any:
+        """Return a variable in its documented type, or None if its default applies. Raises Invalid."""
+        value = None if self.is_default(name) else self.get(name)
+        if name in _COMMA_SEPARATED and isinstance(value, str) and not value.lstrip().startswith("["):
+            value = [part.strip() for part in value.split(",") if part.strip()]
+        return convert(name, value, SPECS[name])
+
+
+def convert(name: str, value: Any, spec: Mapping[str, Any]) -> Any:
+    """Return a value in the type of its specification. An empty number or switch gives None. Raises Invalid."""
+    kind = spec["type"]
+    is_empty = value in ("", [], {})
+    if value is None or kind == "raw":
+        return value
+    if kind == "list":
+        of_items = {**spec, "type": spec["elements"]}
+        items = [convert(f"{name}[{number}]", item, of_items) for number, item in enumerate(as_list(value))]
+        return [item for item in items if item is not None]
+    if kind in ("str", "path"):
+        return _text(name, "" if is_empty or value is False else value, spec)
+    if is_empty and kind != "dict":
+        return None
+    try:
+        if kind == "dict":
+            return _fields(name, {} if is_empty else check_type_dict(value), spec)
+        if kind == "bool":
+            return check_type_bool(value)
+        if value is not True:
+            return int(check_type_int(value))
+    except (TypeError, ValueError):
+        pass
+    raise _wrong_type(name, value, kind)
+
+
+def _text(name: str, value: Any, spec: Mapping[str, Any]) -> str:
+    if isinstance(value, (list, dict)):
+        raise _wrong_type(name, value, spec["type"])
+    if "choices" not in spec:
+        return str(value)
+    if str(value).lower() not in spec["choices"]:
+        raise Invalid(f"{name} must be one of: {', '.join(filter(None, spec['choices']))}")
+    return str(value).lower()
+
+
+def _fields(name: str, given: dict[str, Any], spec: Mapping[str, Any]) -> dict[str, Any]:
+    options = spec.get("options")
+    if options is None:
+        return given
+    fields = {str(key).lower(): value for key, value in given.items()}
+    if len(fields) < len(given):
+        raise Invalid(f"{name} has a field twice, in different letter case: remove one")
+    if unknown := sorted(fields.keys() - options.keys()):
+        raise Invalid(f"{name} has the unknown field {', '.join(unknown)}: use {', '.join(options)}")
+    for key, option in options.items():
+        if option.get("required") and fields.get(key) in (None, "", []):
+            raise Invalid(f"{name} has no {key}: add it")
+        if "choices" in option and fields.get(key, "") is None:  # the default of `action` would allow
+            raise Invalid(f"{name}.{key} must be one of: {', '.join(option['choices'])}")
+    return {key: convert(f"{name}.{key}", value, options[key]) for key, value in fields.items() if value is not None}
+
+
+def _wrong_type(name: str, value: Any, kind: str) -> Invalid:
+    shape = {list: "a list", dict: "a mapping"}.get(type(value), repr(value)[:64])
+    return Invalid(f"{name} must be {_TYPE_NAMES[kind]}, not {shape}")
