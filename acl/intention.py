@@ -109,6 +109,12 @@ def split_source(name: str) -> tuple[str, str]:
     return (site, service) if name.startswith(PEER_PREFIX) and site and slash else ("", name)
 
 
+def list_warnings(*names: str) -> list[str]:
+    """Return a warning for each name that is evidently a list of names, such as `batch,cron` or `['batch']`."""
+    listed = (name for name in names if "," in name or (name.startswith("[") and name.endswith("]")))
+    return [f'"{name}" is one name, and matches none of its parts: write each on its own' for name in listed]
+
+
 def matches(intention: Intention, source: str, destination: str) -> bool:
     if intention.source != source and intention.source != ANY:
         return False

@@ -10,7 +10,7 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rostra.acl.claims import INTEGER_MAX, text_of
-from rostra.acl.intention import ANY, qualified, split_source
+from rostra.acl.intention import ANY, list_warnings, qualified, split_source
 from rostra.acl.permission import plain_path
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import INTENTIONS, EntryKey, Find, expressions_of, services_of
@@ -54,7 +54,7 @@ def remarks(
     """
     if entry["Kind"] in _OF_KIND:
         yield from _OF_KIND[entry["Kind"]](entry, find)
-    yield from _padded_names(entry)
+    yield from _mistyped_names(entry)
     yield from _jwt_rules(entry)
     for expression, at in expressions_of(entry).items():
         if feature := unicode_feature(expression):
@@ -68,9 +68,9 @@ def remarks(
 
 
 def entry_warnings(entry: Json, find: Find) -> list[LintWarning]:
-    """Return only the warnings about names with spaces, and fields that are not applied, or apply only in part."""
-    found = remarks(entry, find) if entry["Kind"] != INTENTIONS else _padded_names(entry)
-    return [one for one in found if one.rule in ("ignored", "not-http", "widening", "spaces", _HARMLESS)]
+    """Return only the warnings about mistyped names, and fields that are not applied, or apply only in part."""
+    found = remarks(entry, find) if entry["Kind"] != INTENTIONS else _mistyped_names(entry)
+    return [one for one in found if one.rule in ("ignored", "not-http", "widening", "spaces", "list", _HARMLESS)]
 
 
 def remarks_among(
@@ -102,16 +102,22 @@ def padded(name: str, at: Path = ()) -> Iterator[LintWarning]:
         yield LintWarning("spaces", f'"{name}" does not match "{name.strip()}": remove the space around it', at)
 
 
-def _padded_names(value: object, at: Path = ()) -> Iterator[LintWarning]:
+def listed_names(name: str, at: Path = ()) -> Iterator[LintWarning]:
+    """Warn if a name is evidently a list of names."""
+    return (LintWarning("list", text, at) for text in list_warnings(name))
+
+
+def _mistyped_names(value: object, at: Path = ()) -> Iterator[LintWarning]:
     if isinstance(value, dict):
         for key, inner in value.items():
             if key in _NAME_FIELDS and isinstance(inner, str):
                 yield from padded(inner, (*at, key))
+                yield from listed_names(inner, (*at, key))
             elif key != "Meta":
-                yield from _padded_names(inner, (*at, key))
+                yield from _mistyped_names(inner, (*at, key))
     elif isinstance(value, list | tuple):
         for number, inner in enumerate(value):
-            yield from _padded_names(inner, (*at, number))
+            yield from _mistyped_names(inner, (*at, number))
 
 
 def _intentions(entry: Json, find: Find) -> Iterator[LintWarning]:

@@ -1,11 +1,12 @@
 """Measure what the play `site` costs for each agent, and compare the counts with their budgets. It needs root.
 
-python -m bench.ansible [--fleet HOSTS] [--limit HOSTS]
+python -m bench.ansible [--fleet HOSTS] [--limit HOSTS] [--only-controller]
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import re
 import resource
 import shutil
@@ -23,6 +24,8 @@ from tests.support.lab.collection import RELEASED, TREES, Ansible, installed, re
 from tests.support.lab.plays import play
 
 SMALL_FLEET = 20
+#: The controller's budget, as a multiple of Ansible's floor. A small run mostly shows the fixed cost, and has none.
+FLOORS_MAX = 2.5
 #: Creates the agent tokens that stand-ins would have got by joining.
 CREATE_TOKENS = """
 import json, sys, urllib.request
@@ -61,17 +64,22 @@ def cluster() -> Iterator[Ansible]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
+def tasks_of(host: str, output: str) -> int:
+    """Return how many tasks a host has run or skipped."""
+    recap = re.search(rf"(?m)^{host} +: ok=(\d+).* skipped=(\d+)", output)
+    assert recap, output
+    return int(recap[1]) + int(recap[2])
+
+
 def run_site(ansible: Ansible, *names: str) -> tuple[Counts, float]:
     """Return the tasks and CPU time of the last host, which runs no task for the others, and all modules of the run."""
     last = ansible.lab.hosts[names[-1]]
     cpu_before_s = last.cpu_s()
     output = play(ansible, "site", "-vvv", f"--limit={','.join(names)}").stdout
     cpu_s = last.cpu_s() - cpu_before_s
-    recap = re.search(rf"(?m)^{last.name} +: ok=(\d+).* skipped=(\d+)", output)
-    assert recap, output
     addresses = re.findall(r"(?m)^<([\d.]+)> SSH: EXEC .*/usr/bin/python3", output)
     on_server = addresses.count(ansible.lab.hosts["s1"].address)
-    return Counts(int(recap[1]) + int(recap[2]), len(addresses), on_server), cpu_s
+    return Counts(tasks_of(last.name, output), len(addresses), on_server), cpu_s
 
 
 def per_agent(ansible: Ansible) -> tuple[Counts, float]:
@@ -81,43 +89,71 @@ def per_agent(ansible: Ansible) -> tuple[Counts, float]:
     return Counts(two.tasks, two.modules - one.modules, two.on_server - one.on_server), cpu_s
 
 
-def controller_cpu_s(ansible: Ansible, count: int, limit: int) -> float:
-    """Return the controller's CPU time per host, for a run that changes nothing on `limit` of `count` stand-ins."""
+def controller_cpu_s(ansible: Ansible, count: int, limit: int) -> tuple[float, float]:
+    """Return the controller's CPU time per host on `limit` of `count` stand-ins, for a run that changes nothing.
+
+    The second result is Ansible's floor: a play with as many tasks and modules for each host, which are all trivial.
+    """
     inventory: dict[str, Any] = ansible.inventory["all"]["children"]
     inventory["rostra_agents"] = stand_ins(ansible.lab.directory, count, are_enrolled=True)
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    play(ansible, "site", f"--limit=rostra_agents[0:{limit - 1}]")
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) / limit
+
+    def measure(playbook: str) -> tuple[float, int]:
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)
+        output = play(ansible, playbook, f"--limit=rostra_agents[0:{limit - 1}]").stdout
+        after = resource.getrusage(resource.RUSAGE_CHILDREN)
+        cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+        return cpu_s / limit, tasks_of(f"x{limit - 1}", output)
+
+    site_s, tasks = measure("site")
+    modules = BUDGETS["no change"].modules
+    trivial = [{"command": "true"}] * modules + [{"set_fact": {"trivial": True}}] * (tasks - modules)
+    floor = ansible.lab.directory / "floor.json"
+    floor.write_text(json.dumps([{"hosts": "rostra_agents", "gather_facts": False, "tasks": trivial}]))
+    return site_s, measure(str(floor))[0]
+
+
+def measure_agents(ansible: Ansible) -> list[str]:
+    """Print what the play costs for a real agent, and return the counts that are over budget."""
+    overruns = []
+    measured = {run: per_agent(ansible) for run in BUDGETS}
+    installed(ansible.lab, released_collection(ansible.lab))
+    released_cpu_s = {run: run_site(ansible, "old")[1] for run in BUDGETS}
+    installed(ansible.lab)
+    for run, (counts, cpu_s) in measured.items():
+        print(f"Per agent, {run}")
+        for name, count, budget in zip(Counts._fields, counts, BUDGETS[run], strict=True):
+            print(f"  {name.replace('_', ' a '):12}{count:4} of {budget}")
+            if count > budget:
+                overruns.append(f"{run}: {name}")
+        share = cpu_s / released_cpu_s[run]
+        print(f"  host CPU  {cpu_s:6.1f} s, {share:.2f} of {released_cpu_s[run]:.1f} s with {RELEASED}", flush=True)
+    return overruns
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--fleet", type=int, default=1000, help="the stand-ins of the large inventory; 0 leaves it out")
-    parser.add_argument("--limit", type=int, default=100, help="how many of them the play runs on")
+    parser.add_argument("--limit", type=int, help="how many of them the play runs on; default: all")
+    parser.add_argument("--only-controller", action="store_true", help="leave out the measurements on real agents")
     options = parser.parse_args()
     if lacking := hosts.why_not():
         parser.error(f"the lab {lacking}")
     overruns = []
     with cluster() as ansible:
-        measured = {run: per_agent(ansible) for run in BUDGETS}
-        installed(ansible.lab, released_collection(ansible.lab))
-        released_cpu_s = {run: run_site(ansible, "old")[1] for run in BUDGETS}
-        installed(ansible.lab)
-        for run, (counts, cpu_s) in measured.items():
-            print(f"Per agent, {run}")
-            for name, count, budget in zip(Counts._fields, counts, BUDGETS[run], strict=True):
-                print(f"  {name.replace('_', ' a '):12}{count:4} of {budget}")
-                if count > budget:
-                    overruns.append(f"{run}: {name}")
-            share = cpu_s / released_cpu_s[run]
-            print(f"  host CPU  {cpu_s:6.1f} s, {share:.2f} of {released_cpu_s[run]:.1f} s with {RELEASED}", flush=True)
+        if not options.only_controller:
+            overruns += measure_agents(ansible)
         if options.fleet:
             ansible.lab.hosts["s1"].said("python3", "-c", CREATE_TOKENS, str(max(options.fleet, SMALL_FLEET)))
             for count in (SMALL_FLEET, options.fleet):
-                limit = min(count, options.limit)
-                cpu_s = controller_cpu_s(ansible, count, limit)
-                print(f"Controller CPU per host, on {limit} of {count} inventory hosts: {cpu_s:.2f} s", flush=True)
+                limit = min(count, options.limit or count)
+                cpu_s, floor_s = controller_cpu_s(ansible, count, limit)
+                print(
+                    f"Controller CPU per host, on {limit} of {count} inventory hosts: {cpu_s:.2f} s,"
+                    f" {cpu_s / floor_s:.1f} times the floor of {floor_s:.2f} s",
+                    flush=True,
+                )
+                if limit > SMALL_FLEET and cpu_s > FLOORS_MAX * floor_s:
+                    overruns.append("controller CPU")
     if overruns:
         print(f"Over budget: {', '.join(overruns)}", file=sys.stderr)
     return 1 if overruns else 0

@@ -1,13 +1,12 @@
 """The settings that the role enables only on new hosts."""
 
 import json
-import runpy
 
 import pytest
 
-from tests.support.processes import REPO
+from tests.support.ansible import plugin
 
-agent_config = runpy.run_path(str(REPO / "deploy/ansible/plugins/module_utils/agent_config.py"))
+agent_config = plugin("module_utils.agent_config")
 
 ON = {"offline_start": {"mesh": True}}
 NEW = {"offline_start": {"mesh": True, "http": True}}
@@ -39,7 +38,7 @@ def test_only_new_hosts_get_the_new_defaults(files, given, expected, tmp_path):
         (tmp_path / name).write_text(json.dumps(content))
     wanted = {"settings": {"server": True}, "switches": {}, "key_prefixes": [], "kept_by_servers": [], "overrides": {}}
 
-    kept = agent_config["kept_settings"](tmp_path, tmp_path)
-    text = agent_config["compose"](wanted | given, kept, given.get("unsupported", ()), 0)
+    kept = agent_config.kept_settings(tmp_path, tmp_path)
+    text = agent_config.compose(wanted | given, kept, given.get("unsupported", ()), 0)
 
     assert json.loads(text) == {"server": True} | expected

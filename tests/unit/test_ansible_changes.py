@@ -1,12 +1,13 @@
 """The filter behind `--diff` shows what has changed, but no secret."""
 
-import runpy
+import json
 
 import pytest
 
-from tests.support.processes import REPO
+from tests.support.ansible import plugin
 
-changes = runpy.run_path(str(REPO / "deploy/ansible/plugins/module_utils/changes.py"))["changes"]
+diffs = plugin("module_utils.changes")
+changes = diffs.changes
 
 
 def test_upstream_named_auth_is_shown():
@@ -31,3 +32,21 @@ def test_upstream_named_auth_is_shown():
 def test_secret_is_hidden_when_it_is_added_or_removed(settings):
     lines = changes("", settings) + changes(settings, {})
     assert [line.partition(" = ")[2] for line in lines] == ["(hidden)", "(hidden)"]
+
+
+@pytest.mark.parametrize("secret", ["tiger", 'a "quoted" \\ word', "zwölf\nlines"])
+def test_value_from_vault_is_hidden_under_any_name_and_so_is_every_previous_value(secret):
+    after = {"dsn": secret, "json": json.dumps({"dsn": secret}), "size": "large"}
+    assert changes({"gone": "once in Vault"}, after, [secret]) == [
+        "+ dsn = (hidden)",
+        "- gone = (hidden)",
+        "+ json = (hidden)",
+        '+ size = "large"',
+    ]
+
+
+def test_diff_of_entries_hides_values_from_vault_and_previous_values():
+    diff = '--- a/b\n+++ a/b\n-  "X": "old",\n-    "item"\n-  "Set": {\n+  "X": "tiger",\n+  "Y": "new"\n'
+    hidden = '--- a/b\n+++ a/b\n-  "X": (hidden)\n-    (hidden)\n-  "Set": {\n+  "X": "(hidden)",\n+  "Y": "new"\n'
+    assert diffs.redacted_diff(diff, ["tiger"]) == hidden
+    assert diffs.redacted_diff(diff, None) == diff

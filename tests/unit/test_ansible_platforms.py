@@ -4,13 +4,13 @@ import runpy
 import tarfile
 
 import pytest
-from jinja2 import Environment, FileSystemLoader, StrictUndefined, select_autoescape
 
-from tests.support.ansible import Ansible
+from tests.support.ansible import Ansible, plugin
 from tests.support.processes import REPO
 
-choose = runpy.run_path(str(REPO / "deploy/ansible/plugins/filter/rostra_wheelhouse.py"))["choose"]
-ports_of = runpy.run_path(str(REPO / "deploy/ansible/plugins/filter/rostra_ports.py"))["ports_of"]
+choose = plugin("plugin_utils.wheelhouse").choose
+ports_of = plugin("plugin_utils.ports").ports_of
+preflight = plugin("plugin_utils.preflight")
 pack = runpy.run_path(str(REPO / "deploy/packages/wheelhouse.py"))["pack"]
 
 
@@ -90,7 +90,7 @@ def test_only_tls_ports_are_opened_and_only_ephemeral_ports_are_reserved():
 
 
 @pytest.mark.parametrize(
-    ("template", "facts", "expected"),
+    ("kind", "facts", "expected"),
     [
         ("problems", {"kernel": [4, 18]}, "Linux 4.18: upgrade to 5.3"),
         ("problems", {"systemd": 239}, "systemd 239 is too old"),
@@ -101,17 +101,13 @@ def test_only_tls_ports_are_opened_and_only_ephemeral_ports_are_reserved():
         ("limits", {"destroys_sockets": False}, "CONFIG_INET_DIAG_DESTROY"),
     ],
 )
-def test_preflight_names_the_obstacle(template, facts, expected):
-    loader = FileSystemLoader(REPO / "deploy/ansible/roles/rostra/templates")
-    templates = Environment(loader=loader, undefined=StrictUndefined, trim_blocks=True, autoescape=select_autoescape())
-    templates.filters["bool"] = bool
+def test_preflight_names_the_obstacle(kind, facts, expected):
     supported = host(kernel=[5, 14], systemd=252, is_new=True, ptrace_scope=1, destroys_sockets=True)
     supported |= {"missing_programs": [], "hidden_directories": [], "is_noexec": False, "has_firewalld": False}
-    variables = {"rostra_envoy": True, "rostra_package": "", "rostra_envoy_package": "", "rostra_firewall": False}
+    model = {"envoy": True, "package": "", "envoy_package": "", "firewall": False}
 
-    text = templates.get_template(f"platform_{template}.j2").render(variables, rostra_host=supported | facts)
+    (line,) = getattr(preflight, f"platform_{kind}")(model, supported | facts)
 
-    (line,) = text.splitlines()
     assert expected in line
 
 

@@ -36,7 +36,7 @@ from rostra.agent.views.api_json import INTENTION_FIELDS, Shape, as_array, as_ob
 from rostra.mesh.entries import INTENTIONS, decode
 from rostra.mesh.fields import Table
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
-from rostra.mesh.lint import padded, unnameable
+from rostra.mesh.lint import listed_names, padded, unnameable
 from rostra.runtime.concurrency.slices import each_in_slices, sorted_in_slices
 from rostra.server.state.engine.rows import IntentionRow, RootRow, read_row
 from rostra.server.state.mesh.ca import CaConfig, Roots
@@ -288,7 +288,8 @@ async def _warnings(request: Request, agent: Agent, given: SetIntention) -> dict
         if not faults:
             return await warnings_header(request, agent, entry)
     names = (given.source, given.destination)
-    return as_header([str(remark) for name in names for remark in (*unnameable(name), *padded(name))])
+    rules = (unnameable, padded, listed_names)
+    return as_header([str(remark) for name in names for rule in rules for remark in rule(name)])
 
 
 async def delete_exact(request: Request, agent: Agent) -> Response:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from rostra.acl.intention import list_warnings
 from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.local_agent import SOCKET_FLAG, as_root
@@ -124,6 +125,8 @@ def _change(method: str, call: Call) -> int:
         say(f"{source} => {destination} {states[result['Changed']]} blocked for calls that arrive at {result['Node']}.")
         if method == "PUT" and not result["HasDestination"]:
             note(f"Note: no service of this host matches {destination}; check the name, or run this on its hosts")
+    for warning in list_warnings(source, destination) if method == "PUT" else ():
+        note(f"Warning: {warning}")
     if result["Unconfirmed"]:
         note(
             f"Warning: these proxies have not confirmed it: {', '.join(result['Unconfirmed'])}. If they are running,"

@@ -28,6 +28,8 @@ except ImportError:  # before ansible-core 2.19
 
 Json = dict[str, Any]
 _ENCRYPTED_TYPES = ("EncryptedString", "AnsibleVaultEncryptedUnicode")
+#: The beginnings of the variables that all hosts share, but that `hostvars` lacks.
+_OF_THE_PLAY = ("hostvars", "ansible_play_", "ansible_search_path", "role_path")
 _OMITTED = "__omit_place_holder__"
 
 
@@ -67,7 +69,9 @@ class ActionModule(ActionBase):
     def _check_run(self) -> Json:
         members = [one["item"] for one in self._results("rostra_states") if one.get("stat", {}).get("exists")]
         run = self._run(self._vars["ansible_play_batch"])
-        problems = run.problems(members, self._results("rostra_previews"), self._results("rostra_rules"))
+        problems = run.problems(
+            members, self._results("rostra_previewed_deletions"), self._results("rostra_read_firewalls")
+        )
         return {"failed": True, "msg": problems} if problems else {}
 
     def _check_host(self) -> Json:
@@ -131,7 +135,8 @@ class ActionModule(ActionBase):
         def templar() -> Any:
             if not other_host:
                 return self._templar
-            shared = {"hostvars": self._vars["hostvars"], "rostra_is_server": other_host in self._inventory.servers}
+            shared = {name: value for name, value in self._vars.items() if name.startswith(_OF_THE_PLAY)}
+            shared["rostra_is_server"] = other_host in self._inventory.servers
             scope = {**self._task._role.get_default_vars(), **shared, **raw}
             return self._templar.copy_with_new_env(available_variables=scope)
 
@@ -149,13 +154,30 @@ class ActionModule(ActionBase):
         """Return the values from Ansible Vault within these variables, or None if the run has no Vault password."""
         if not self._loader._vault.secrets:
             return None
-        finder = VaultValues(variables.raw, _is_encrypted)
+        finder = VaultValues(variables.raw, self._is_encrypted)
         found: set[str] = set()
         for name in (PREFIX + name for name in names):
             with suppress(Invalid):
                 if not variables.is_default(name):
                     found.update(finder.within(variables.raw[name], variables.get(name)))
         return sorted(found)
+
+    def _is_encrypted(self, value: Any) -> bool:
+        """Return whether a value is encrypted itself, or was read from an encrypted file."""
+        if type(value).__name__ in _ENCRYPTED_TYPES:
+            return True
+        if Origin is None:
+            is_listed = type(value) in (str, int, float) and value in self._decrypted_scalars
+            return is_listed or _is_encrypted_file(getattr(value, "ansible_pos", (None,))[0])
+        origin = Origin.get_tag(value)
+        is_marked = VaultedValue.is_tagged_on(value) or SourceWasEncrypted.is_tagged_on(value)
+        return is_marked or _is_encrypted_file(origin and origin.path)
+
+    @cached_property
+    def _decrypted_scalars(self) -> set[Any]:
+        """The scalars of all encrypted files. Before 2.19, Ansible keeps no origin for numbers, or for JSON."""
+        files = [data for path, data in self._loader._FILE_CACHE.items() if _is_encrypted_file(path)]
+        return {part for part in parts(files) if type(part) in (str, int, float)}
 
     def _all_vault_values(self, models: Mapping[str, Json]) -> set[str]:
         found = {value for model in models.values() for value in model["vault_values"] or ()}
@@ -198,17 +220,6 @@ def _reason(error: AnsibleError) -> str:
     """Return the cause of a failed evaluation. Ansible before 2.19 puts the whole value before it."""
     message = str(getattr(error, "orig_exc", None) or error) if Origin is None else error.message
     return message.splitlines()[0].partition(". String: ")[0].rpartition("}}: ")[2].rpartition("}: ")[2][:200]
-
-
-def _is_encrypted(value: Any) -> bool:
-    """Return whether a value is encrypted itself, or was read from an encrypted file."""
-    if type(value).__name__ in _ENCRYPTED_TYPES:
-        return True
-    if Origin is None:
-        return _is_encrypted_file(getattr(value, "ansible_pos", (None,))[0])
-    origin = Origin.get_tag(value)
-    is_marked = VaultedValue.is_tagged_on(value) or SourceWasEncrypted.is_tagged_on(value)
-    return is_marked or _is_encrypted_file(origin and origin.path)
 
 
 @cache

@@ -12,6 +12,7 @@ import time
 import urllib.error
 import uuid
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from http.client import HTTPException
 from socket import inet_aton
 from urllib.parse import quote, urlencode, urlsplit
@@ -79,6 +80,11 @@ class Api:
         if not self.token and token_file:
             self.token = read_secret(token_file)
 
+    @cached_property
+    def _context(self):
+        """The TLS context. Loading the system's CAs costs ten times as much as a request."""
+        return _tls_context(self._ca_file)
+
     def ask(self, method, path, body=None, query=None, as_who=None):
         """Send a request and return the response, or None if a GET finds nothing. Raises Refused.
 
@@ -97,7 +103,7 @@ class Api:
                 how = {
                     "headers": headers,
                     "timeout": ANSWER_S,
-                    "context": _tls_context(self._ca_file),
+                    "context": self._context,
                     "unix_socket": socket,
                     "use_proxy": not socket and not _is_this_host(url),
                 }

@@ -74,7 +74,7 @@ class Run:
     def _deletions(self) -> Iterator[str]:
         deleted: Counter[str] = Counter()
         for state in self._states.values():
-            deleted.update(state.get("rostra_written", {}).get("deleted", {}))
+            deleted.update(state.get("rostra_written_content", {}).get("deleted", {}))
         for model, host in self._inspected.values():
             deleted.update({f"rostra_{kind}": len(ids) for kind, ids in preflight.removed_ids(model, host).items()})
         if counts := [f"{count} of {variable}" for variable, count in sorted(deleted.items()) if count]:

@@ -3,7 +3,7 @@
 - name: Check the variables
   ansible.builtin.import_tasks: inventory.yml
   vars:
-    rostra_scope: block
+    rostra_checked_scope: block
 
 - name: Tell the agent
   ansible.builtin.command:

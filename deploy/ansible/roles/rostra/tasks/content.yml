@@ -24,12 +24,12 @@
         token_file: "{{ rostra_model.token_file }}"
         content: "{{ rostra_cluster_wide.content | to_json }}"
       delegate_to: "{{ rostra_operator_host }}"
-      register: rostra_written
+      register: rostra_written_content
 
     - name: Name the intentions that changed # an allow may have been deleted on purpose
       ansible.builtin.debug:
-        msg: "{{ rostra_written.intentions }}"
-      when: rostra_written.intentions | length > 0
+        msg: "{{ rostra_written_content.intentions }}"
+      when: rostra_written_content.intentions | length > 0
 
 - name: Make and delete the peerings
   ansible.builtin.include_tasks: peering.yml

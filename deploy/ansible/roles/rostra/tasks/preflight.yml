@@ -15,7 +15,7 @@
   loop_control:
     label: "{{ item.suspects.values() | join(', ') }}"
   delegate_to: "{{ rostra_operators[item.site] if item is defined else inventory_hostname }}"
-  register: rostra_previews
+  register: rostra_previewed_deletions
   run_once: true
   check_mode: true
   diff: false
@@ -31,7 +31,7 @@
   loop_control:
     label: "{{ item.key }}"
   delegate_to: "{{ item.key if item is defined else inventory_hostname }}"
-  register: rostra_rules
+  register: rostra_read_firewalls
   run_once: true
   failed_when: false
   ignore_unreachable: true

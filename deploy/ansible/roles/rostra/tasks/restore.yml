@@ -16,11 +16,11 @@
   ansible.builtin.find:
     paths: "{{ rostra_model.backup_dir }}"
     patterns: "{{ (rostra_model.snapshot | basename) or 'rostra-*.snap' }}"
-  register: rostra_snapshots
+  register: rostra_found_snapshots
 
 - name: Remember the newest one here
   ansible.builtin.set_fact:
-    rostra_newest: "{{ rostra_snapshots.files | map(attribute='path') | sort | last | default('') }}"
+    rostra_newest: "{{ rostra_found_snapshots.files | map(attribute='path') | sort | last | default('') }}"
 
 - name: Choose the newest of all
   ansible.builtin.set_fact:

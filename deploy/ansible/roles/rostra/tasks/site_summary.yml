@@ -18,14 +18,14 @@
 - name: Summarize the changes
   rostra.rostra.rostra_inventory:
     step: summarize
-  register: rostra_summary
+  register: rostra_run_summary
   run_once: true
 
 - name: Name the deletions, and what is left to do
   ansible.builtin.debug:
-    msg: "{{ rostra_summary.lines }}"
+    msg: "{{ rostra_run_summary.lines }}"
   run_once: true
-  when: rostra_summary.lines | length > 0
+  when: rostra_run_summary.lines | length > 0
 
 - name: Name the hosts that were skipped
   ansible.builtin.import_tasks: summary.yml

@@ -3,7 +3,7 @@
 - name: Check the variables of the sites
   ansible.builtin.import_tasks: inventory.yml
   vars:
-    rostra_scope: sites
+    rostra_checked_scope: sites
 
 - name: Require that the run is limited to one site
   ansible.builtin.assert:

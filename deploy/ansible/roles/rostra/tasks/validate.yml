@@ -3,4 +3,4 @@
 - name: Check all variables
   ansible.builtin.import_tasks: inventory.yml
   vars:
-    rostra_scope: "{{ 'content' if rostra_writes_content | default(false) else 'installation' }}"
+    rostra_checked_scope: "{{ 'content' if rostra_writes_content | default(false) else 'installation' }}"

@@ -257,3 +257,12 @@ def test_name_with_surrounding_space_gets_a_warning(rostra_cli, tmp_path, padded
     warning = '"batch " does not match "batch"'
     assert warning in rostra_cli("intention", "lint", files(tmp_path, padded)).out
     assert warning in rostra_cli("config", "validate", str(tmp_path)).err
+
+
+@pytest.mark.parametrize("name", ["batch,cron", "['batch']"])
+def test_name_that_is_evidently_a_list_gets_a_warning(agent, rostra_cli, tmp_path, name):
+    warning = "is one name, and matches none of its parts"
+    assert warning in rostra_cli("intention", "lint", files(tmp_path, intentions("db", **{name: "deny"}))).out
+    assert warning in rostra_cli("config", "validate", str(tmp_path)).err
+    agent.on("PUT", "/v1/operator/overrides/intention", True)
+    assert warning in rostra_cli("link", "block", name, "db").err

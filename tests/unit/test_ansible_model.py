@@ -1,0 +1,381 @@
+"""The model of the inventory, as plain Python: conversions, refusals, misspellings and ignored values."""
+
+import base64
+import copy
+import json
+import random
+import re
+from typing import Any, NamedTuple
+
+import pytest
+
+from tests.support.ansible import plugin
+
+pytest.importorskip("ansible.module_utils.common.validation")
+variables = plugin("plugin_utils.variables")
+model = plugin("plugin_utils.model")
+content = plugin("plugin_utils.content")
+fleets = plugin("plugin_utils.fleet")
+rules = plugin("plugin_utils.rules")
+runs = plugin("plugin_utils.run")
+preflight = plugin("plugin_utils.preflight")
+spelling = plugin("plugin_utils.spelling")
+
+GROUPS = {"rostra_servers": ["s1", "s2", "s3"], "rostra_agents": ["web", "db"]}
+HOSTS = [*GROUPS["rostra_servers"], *GROUPS["rostra_agents"]]
+DENY = {"source": "web", "destination": "db", "action": "deny"}
+UNDEFINED = "{{ ansible_facts.missing }}"
+
+
+class Checked(NamedTuple):
+    models: dict[str, Any]
+    fleet: dict[str, Any]
+    problems: str
+    warnings: str
+    inventory: Any
+
+    @property
+    def result(self):
+        """All that tasks would act on."""
+        hidden = ("unknown", "invalid", "problems")
+        models = {host: {name: one[name] for name in one if name not in hidden} for host, one in self.models.items()}
+        return models, content.wanted_objects(self.inventory.node("s1").variables, is_secondary=False)
+
+
+def check(common=None, own=None, *, limit=HOSTS, scope="content") -> Checked:
+    def render(value):
+        if value == UNDEFINED:
+            raise ValueError("it has no attribute 'missing'")
+        return value
+
+    def variables_of(host):
+        given = {"inventory_hostname_short": host, "ansible_host": f"127.0.0.{HOSTS.index(host) + 1}"}
+        given |= {"rostra_wheelhouse": "rostra-1.2.3.tar.gz", **(common or {}), **(own or {}).get(host, {})}
+        return variables.Variables(given, render)
+
+    inventory = model.Inventory(GROUPS, variables_of, "/project")
+    models = {host: rules.checked_model(inventory.node(host)) for host in limit}
+    fleet = fleets.Fleet(inventory, models, scope)
+    result = fleet.check()
+    return Checked(models, result, "\n".join(fleet.problems.lines()), "\n".join(fleet.warnings.lines()), inventory)
+
+
+#: Values for the variables that the values by type do not suit.
+EXAMPLES = {
+    "rostra_wheelhouse": "rostra-2.0.0.tar.gz",
+    "rostra_datacenters": ["dc1"],
+    "rostra_operator_host": "s2",
+    "rostra_token_file": "/srv/rostra/token",
+    "rostra_client_address": "0.0.0.0",
+    "rostra_services": [{"name": "web", "port": 80}],
+    "rostra_checks": [{"name": "disk", "ttl": "1m"}],
+    "rostra_peerings": [{"name": "shop", "token_to": "shop.token", "state": "absent"}],
+    "rostra_intentions": [DENY],
+    "rostra_peer_intentions": [DENY | {"source": "peer:shop/web"}],
+    "rostra_config_entries": [
+        {"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "a", "Action": "deny"}]}
+    ],
+    "rostra_policies": {"locked": 'key "a" { policy = "deny" }'},
+    "rostra_exports": {"db": ["shop"]},
+    "rostra_history_prefixes": ["app/"],
+}
+#: These differ between hosts, so the test sets them on one.
+OF_ONE_HOST = {"rostra_node_name": "other", "rostra_bind_address": "127.0.0.99"}
+
+
+def example(name, chance):
+    spec = variables.SPECS[name]
+    word = f"/srv/rostra-{chance.randrange(100)}" if name.endswith(("dir", "file")) else f"v{chance.randrange(100)}"
+    by_type = {"bool": True, "int": chance.randrange(1, 100), "list": [word], "dict": {word: "value"}}
+    usual = spec["choices"][-1] if "choices" in spec else by_type.get(spec["type"], word)
+    return copy.deepcopy({**EXAMPLES, **OF_ONE_HOST}.get(name, usual))
+
+
+def other_shapes(value, spec, chance):
+    """Yield the shapes that a user may write for a value."""
+    yield from (str(value), [value], [value, value], {"value": value})
+    if isinstance(value, list):
+        yield from (value[0], json.dumps(value))
+    if isinstance(value, dict):
+        yield json.dumps(value)
+    if isinstance(value, bool):
+        yield chance.choice(["yes", "YES", "On", "TRUE", "y", 1])
+    if "choices" in spec:
+        yield value.upper()
+    if "options" in spec:
+        yield [{key.title(): one.upper() if key in ("action", "state") else one for key, one in value[0].items()}]
+
+
+def misspellings(name, chance):
+    rest = name.removeprefix("rostra_")
+    at = chance.randrange(len(rest) - 1)
+    swapped = rest[:at] + rest[at + 1] + rest[at] + rest[at + 2 :]
+    found = [name.upper(), name.title(), name.replace("_", "-"), f"rosta_{rest}", f"{name}s", f"rostra_{swapped}"]
+    found += [name[:-1], f"rostra_{rest[:at]}{rest[at + 1 :]}"] if len(rest) > 4 else []
+    return [one for one in found if one not in spelling.KNOWN]
+
+
+@pytest.mark.parametrize("name", variables.SPECS)
+def test_every_shape_of_a_variable_has_the_clean_result_or_is_refused_by_name(name):
+    chance = random.Random(name)
+    spec = variables.SPECS[name]
+    value = example(name, chance)
+
+    def with_variable(written, given):
+        if name in OF_ONE_HOST:
+            return check(own={"db": {written: given}})
+        return check({"rostra_datacenter": "dc1", written: given})
+
+    def assert_same_or_refused(variant, *expected):
+        checked = with_variable(name, variant)
+        is_blocked = name.startswith("rostra_block") and name in "".join(checked.models["db"]["problems"]["block"])
+        assert name in checked.problems or is_blocked or checked.result in expected, (variant, checked.problems)
+
+    absent = check()
+    clean = with_variable(name, value)
+    assert clean.problems == ""
+    assert clean.result != absent.result or name == "rostra_operator_host"
+
+    for variant in other_shapes(value, spec, chance):
+        is_other_value = isinstance(variant, dict) and spec["type"] == "dict"
+        is_longer = variant == [value, value] and spec["type"] == "raw"
+        if spec["type"] == "raw" and not isinstance(variant, dict):
+            assert with_variable(name, variant).models["db"]["blocked_pairs"] == clean.models["db"]["blocked_pairs"]
+        elif not is_other_value and not is_longer:
+            assert_same_or_refused(variant, clean.result)
+
+    assert_same_or_refused(None, absent.result)
+    empty = with_variable(name, {"list": [], "dict": {}}.get(spec["type"], ""))
+    for variant in ("", [], {}) if spec["type"] != "raw" else ():
+        assert_same_or_refused(variant, absent.result, *([] if empty.problems else [empty.result]))
+
+    for written in misspellings(name, chance):
+        checked = with_variable(written, value)
+        assert f"{written} is not a variable of Rostra, and has no effect. Did you mean" in checked.warnings
+        short = name.removeprefix("rostra_")
+        if short in content.PRUNED:
+            assert checked.fleet["suspected_content"][0]["suspects"] == {short: written}
+        if short in fleets.HOST_OBJECTS:
+            assert checked.fleet["suspects"]["db"] == {short: written}
+
+    on_one_host = check(own={"db": {name: value}})
+    if name.removeprefix("rostra_") in content.CLUSTER_WIDE:
+        assert f"db: {name} is cluster-wide" in on_one_host.problems + on_one_host.warnings
+        assert bool(on_one_host.problems) is ("deny" in json.dumps(value))
+    else:
+        assert name in on_one_host.problems or on_one_host.result[0]["db"] == clean.result[0]["db"]
+
+
+def test_tasks_read_only_the_model_and_only_values_that_it_has():
+    known = {*check().models["db"], "vault_values"}
+    files = ("roles/rostra/tasks/*", "roles/rostra/templates/*", "roles/rostra/vars/*", "playbooks/*")
+    text = "".join(path.read_text() for pattern in files for path in variables.COLLECTION.glob(pattern))
+    assert set(re.findall(r"rostra_model\.(\w+)", text)) - known == set()
+    conditions = re.findall(r"(?m)^ *(?:when|that|until): (.*)", text)
+    expressions = re.sub(r"'[^']*'", "", " ".join(re.findall(r"(?s)\{[{%].*?[%}]\}", text) + conditions))
+    assert set(re.findall(r"(?<![.\w])rostra_\w+", expressions)) & variables.SPECS.keys() == {"rostra_operator_host"}
+
+
+def test_all_problems_are_reported_together_and_each_once():
+    common = {"rostra_http_port": "web", "rostra_intentions": [{"source": "web", "dest": "db"}]}
+    checked = check(common, {"db": {"rostra_node_name": "web", "rostra_services": {"web": {"port": 80}}}})
+    assert checked.problems.splitlines() == [
+        "s1, s2, s3, web, db: rostra_http_port must be a whole number, not 'web'",
+        "db: rostra_services[0] needs one name: write a list of services, each with its name",
+        "web, db: rostra_node_name: several hosts have web; give each its own",
+        "s1, s2, s3, web, db: rostra_intentions[0] has the unknown field dest:"
+        " use source, destination, action, description, state",
+    ]
+
+
+def test_problem_of_many_hosts_is_one_line():
+    report = fleets.Report()
+    for number in range(1000):
+        report.add(f"h{number}", "no archive")
+    assert report.lines() == ["h0, h1, h2, h3, h4 and 995 more: no archive"]
+
+
+def test_addresses_conflict_only_within_a_site():
+    own = {host: {"rostra_datacenter": "dc1"} for host in HOSTS}
+    own["s3"] = {"rostra_datacenter": "dc2", "ansible_host": "127.0.0.1"}
+    own["s2"] = {"rostra_datacenter": "dc3"}
+    assert check({"rostra_datacenters": "dc1,dc2,dc3"}, own).problems == ""
+    own["db"]["ansible_host"] = "127.0.0.1"
+    assert "s1, db: rostra_bind_address: several" in check({"rostra_datacenters": "dc1,dc2,dc3"}, own).problems
+
+
+@pytest.mark.parametrize("scope", ["none", "sites", "block"])
+def test_play_is_not_stopped_by_a_variable_that_it_does_not_use(scope):
+    checked = check(
+        {"rostra_services": "web", "rostra_bind_address": UNDEFINED, "rostra_block_source": "a"}, scope=scope
+    )
+    assert checked.problems == ""
+    assert "rostra_services[0] must be a mapping" in checked.warnings
+    assert "service_names" not in checked.models["db"]
+
+
+@pytest.mark.parametrize(
+    ("intention", "sources"),
+    [
+        (DENY | {"source": ["batch", "cron"]}, ["batch", "cron"]),
+        (DENY | {"source": "['batch', 'cron']"}, ["batch", "cron"]),
+        (DENY | {"source": "batch, cron"}, ["batch, cron", "batch", "cron"]),
+        (DENY | {"source": "batch,cron", "action": "allow"}, ["batch,cron"]),
+    ],
+)
+def test_several_sources_get_one_intention_each_and_a_comma_allows_nobody_else(intention, sources):
+    entry = {"Kind": "service-intentions", "Name": "api"}
+    entry["Sources"] = [{"Name": intention["source"], "Action": intention["action"]}]
+    checked = check({"rostra_intentions": [intention], "rostra_config_entries": [entry]})
+    wanted = checked.result[1]
+    assert [one["source"] for one in wanted["intentions"]] == sources
+    assert [one["Name"] for one in wanted["config_entries"][0]["Sources"]] == sources
+    assert ("is one name" in checked.warnings) is ("," in sources[0])
+
+
+def test_block_denies_each_of_several_callers():
+    checked = check({"rostra_block_source": ["a", "b"]}, scope="block")
+    assert checked.models["db"]["blocked_pairs"] == [["a", "*"], ["b", "*"]]
+    assert "rostra_block_source" in check(scope="block").problems
+
+
+def test_keys_lose_their_leading_slash_and_two_slashes_are_refused():
+    assert check({"rostra_kv": {"/app/colour": "blue"}}).result[1]["kv"] == {"app/colour": "blue"}
+    assert "rostra_kv: the key app//colour has two slashes" in check({"rostra_kv": {"app//colour": "blue"}}).problems
+
+
+def test_ignored_deny_stops_only_a_run_that_concerns_it():
+    own = {"db": {"rostra_intentions": [DENY]}}
+    assert "db: rostra_intentions is cluster-wide" in check(own=own, limit=["s1"]).problems
+    assert check(own=own, limit=["web"]).problems == ""
+    assert check(own=own, scope="installation").problems == ""
+
+
+def test_deny_that_the_servers_also_have_is_not_ignored():
+    own = {host: {"rostra_intentions": [DENY | {"source": ["web", "job"]}]} for host in GROUPS["rostra_servers"]}
+    checked = check({"rostra_intentions": [DENY | {"description": "another"}]}, own)
+    assert (checked.problems, checked.warnings) == ("", "")
+
+
+def test_deny_of_one_server_is_written_but_stops_a_run_that_would_delete_it():
+    own = {"s1": {"rostra_intentions": [DENY]}}
+    assert check(own=own).problems == ""
+    assert "s1: rostra_intentions is cluster-wide" in check(own=own, limit=["s2"]).problems
+
+
+@pytest.mark.parametrize(
+    "name", ["rostra_intentions_of_web", "rostra_service_port", "rostra_team", "rostra_kv_extra", "roster", "rosa_kv_x"]
+)
+def test_own_variable_gets_no_warning(name):
+    assert check({name: [DENY]}).warnings == ""
+
+
+def test_similar_variable_that_another_uses_or_beside_the_known_one_stops_nothing():
+    assert check({"rostra_service": "web", "rostra_leaf_cert_ttl": "{{ rostra_service }}"}).warnings == ""
+    checked = check({"rostra_intention": [DENY], "rostra_intentions": []})
+    assert "Did you mean rostra_intentions?" in checked.warnings
+    assert checked.fleet["suspected_content"] == []
+
+
+@pytest.mark.parametrize("name", ["rostra_tls_enable", "rostra_domain", "rostra_recursors"])
+def test_variable_of_the_role_for_consul_points_to_rostra_config(name):
+    assert "rostra_config" in check({name: "any"}).warnings
+
+
+def test_missing_facts_outside_the_limit_stop_only_a_firewall():
+    own = {host: {"rostra_bind_address": UNDEFINED} for host in ("s2", "db")}
+    checked = check(own=own, limit=["s1", "web"])
+    assert checked.problems == ""
+    assert checked.warnings.startswith("s2: other nodes get this server's ansible_host")
+    assert checked.models["web"]["agent_config"]["settings"]["retry_join"] == ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
+    refused = check({"rostra_firewall": True}, own, limit=["s1", "web"]).problems
+    assert refused.startswith("s2, db: rostra_firewall needs this host's address, but rostra_bind_address cannot")
+
+
+MEMBER = {
+    "certificate": "valid",
+    "certified_name": "db",
+    "is_new": False,
+    "data_owner": "rostra",
+    "lacks_address": False,
+    "active_version": "1.2.3",
+    "needs_file": False,
+    "needs_envoy_package": False,
+    "configured": {"datacenter": "dc1", "data_dir": "/var/lib/rostra", "has_data": True, "bind_addr": "127.0.0.5"},
+}
+
+
+@pytest.mark.parametrize(
+    ("given", "found", "remedy"),
+    [
+        ({"rostra_node_name": "db-01"}, {}, "set `rostra_node_name: db`"),
+        ({"rostra_config": {"node_name": "db-01"}}, {}, "set `rostra_node_name: db`"),
+        ({"rostra_datacenter": "dc2"}, {}, "set `rostra_datacenter: dc1`"),
+        ({"rostra_user": "mesh"}, {}, "set `rostra_user: rostra`"),
+        ({"rostra_data_dir": "/srv/rostra"}, {"is_new": True, "certified_name": ""}, "move that directory"),
+        ({"rostra_bind_address": "127.0.0.9"}, {"lacks_address": True}, "has no address 127.0.0.9"),
+        ({"rostra_node_name": "db-01"}, {"certified_name": ""}, None),
+        ({"rostra_node_name": "db-01", "rostra_config": {"node_name": "db"}}, {}, None),
+        ({"rostra_data_dir": "/srv/rostra"}, {}, None),
+        ({"rostra_bind_address": "127.0.0.9"}, {}, None),
+    ],
+)
+def test_change_is_refused_only_if_the_node_would_not_start_with_it(given, found, remedy):
+    obstacles = list(preflight.obstacles_to_start(check(own={"db": given}).models["db"], MEMBER | found))
+    assert [remedy in one for one in obstacles] == ([True] if remedy else [])
+
+
+def run_of(checked, **found):
+    states = {host: {"rostra_model": checked.models[host], "rostra_looked": {"host": found[host]}} for host in found}
+    return runs.Run(checked.inventory, checked.fleet, states)
+
+
+@pytest.mark.parametrize(
+    ("preview", "members", "is_stopped"),
+    [
+        ({"deleted": {"rostra_kv": 2}}, ["s1"], True),
+        ({"deleted": {}}, ["s1"], False),
+        ({}, ["s2"], True),
+        ({}, [], False),
+    ],
+)
+def test_misspelling_stops_the_run_only_if_it_may_delete_objects(preview, members, is_stopped):
+    checked = check({"rostra_kvs": {"a": "b"}})
+    previews = [{"item": query, **preview} for query in checked.fleet["suspected_content"]]
+    assert bool(run_of(checked).problems(members, previews, [])) is is_stopped
+
+
+def test_new_agent_is_refused_only_if_every_server_would_refuse_it():
+    run = run_of(check({"rostra_firewall": True}, limit=["db"]), db=MEMBER | {"certificate": "missing"})
+
+    def problems(*admitted):
+        texts = (base64.b64encode(f"ip saddr {{ 127.0.0.1, {address} }} accept".encode()) for address in admitted)
+        return run.problems([], [], [{"item": {"key": host}, "content": text} for host, text in zip(HOSTS, texts)])
+
+    assert "db: the firewall rules of s1, s2, s3 lack" in problems("127.0.0.50", "127.0.0.50", "127.0.0.50")[0]
+    assert problems("127.0.0.50", "127.0.0.5", "127.0.0.50") == []
+
+
+def test_limited_run_names_the_hosts_that_lack_a_new_address():
+    new = MEMBER | {"certificate": "missing", "configured": {}}
+    walled = check({"rostra_firewall": True}, limit=["s1", "db"])
+    assert "may refuse db. Run this play with --limit s2,s3,web" in run_of(walled, db=new).summary([], ["s1", "db"])[0]
+    assert not any("out of date" in line for line in run_of(walled, db=MEMBER).summary([], ["s1", "db"]))
+    (line,) = run_of(check(limit=["s3"]), s3=new).summary([], ["s3"])
+    assert "list of servers may lack s3. Run this play with --limit s1,s2,web,db" in line
+
+
+@pytest.mark.parametrize(
+    ("directory", "names", "environ", "is_chosen", "lasts"),
+    [
+        ("/project", [], {}, False, True),
+        (str(variables.COLLECTION / "playbooks"), [], {}, True, False),
+        ("/project", ["awx_job_id"], {}, False, False),
+        ("/project", [], {"LAUNCHED_BY_RUNNER": "1"}, False, False),
+        ("/runner/project", [], {}, False, False),
+        ("/mnt/keys", ["awx_job_id"], {}, True, True),
+    ],
+)
+def test_recovery_key_goes_only_to_a_directory_that_lasts(directory, names, environ, is_chosen, lasts):
+    reason = plugin("plugin_utils.controller").why_not_lasting(directory, names, environ, is_chosen=is_chosen)
+    assert (reason == "") is lasts
