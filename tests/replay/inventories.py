@@ -34,17 +34,16 @@ def render(collection: Path, inventory: Path, directory: Path) -> dict[str, Any]
     shutil.copytree(collection, copy)
     role = copy / "roles/rostra"
     is_composed = not (role / "templates/rostra.json.j2").exists()
-    value = (
-        "rostra_agent_config" if is_composed else "lookup('template', 'rostra.json.j2', convert_data=false) | from_json"
-    )
+    template = "lookup('template', 'rostra.json.j2', convert_data=false) | from_json"
+    value = "rostra_agent_config" if is_composed else template
     tasks = [
         {"set_fact": {"my": {"address": "{{ address }}"}, "cacheable": True}, "when": "address is defined"},
         *([{"import_tasks": "validate.yml"}] if is_composed else []),
         {"set_fact": {"rendered": f"{{{{ {value} }}}}"}, "vars": _EXISTING_HOST},
         {
             "copy": {
-                "content": "{{ dict(ansible_play_hosts | zip(ansible_play_hosts | map('extract', hostvars, 'rendered')))"
-                " | to_json }}",
+                "content": "{{ dict(ansible_play_hosts"
+                " | zip(ansible_play_hosts | map('extract', hostvars, 'rendered'))) | to_json }}",
                 "dest": str(directory / "rendered.json"),
             },
             "run_once": True,

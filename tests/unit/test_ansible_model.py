@@ -166,6 +166,41 @@ def test_every_shape_of_a_variable_has_the_clean_result_or_is_refused_by_name(na
         assert name in on_one_host.problems or on_one_host.result[0]["db"] == clean.result[0]["db"]
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_arbitrary_values_never_raise(seed):
+    chance = random.Random(seed)
+    keys = ["name", "Name", "Kind", "Sources", "Services", "source", "destination", "action", "ports", "a//b", 1]
+    scalars = [
+        None,
+        True,
+        0,
+        1.5,
+        "",
+        "*",
+        "a,b",
+        "[",
+        "[{[]: 1}]",
+        "{1}",
+        "a=b",
+        "deny",
+        "service-intentions",
+        UNDEFINED,
+    ]
+
+    def arbitrary(depth):
+        shape = chance.randrange(3) if depth else 0
+        if shape == 0:
+            return chance.choice(scalars)
+        items = [arbitrary(depth - 1) for _ in range(chance.randrange(4))]
+        return items if shape == 1 else {chance.choice(keys): item for item in items}
+
+    names = [*spelling.KNOWN, *(f"rostra_{name}" for name in content.CLUSTER_WIDE * 9)]
+    for _ in range(50):
+        common, own = ({chance.choice(names): arbitrary(4) for _ in range(5)} for _ in range(2))
+        checked = check(common, {chance.choice(HOSTS): own}, limit=["s1", "db"])
+        assert checked.problems or checked.result
+
+
 def test_tasks_read_only_the_model_and_only_values_that_it_has():
     known = {*check().models["db"], "vault_values"}
     files = ("roles/rostra/tasks/*", "roles/rostra/templates/*", "roles/rostra/vars/*", "playbooks/*")

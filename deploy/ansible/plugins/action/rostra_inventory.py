@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import datetime
 import os
+import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache, cached_property
 from typing import Any
 
-from ansible.errors import AnsibleError
 from ansible.plugins.action import ActionBase
 from ansible_collections.rostra.rostra.plugins.module_utils.changes import redacted
 from ansible_collections.rostra.rostra.plugins.plugin_utils import content, preflight
@@ -143,7 +143,7 @@ class ActionModule(ActionBase):
         def render(value: Any) -> Any:
             try:
                 return _plain(templar().template(value) if _may_have_templates(value) else value)
-            except AnsibleError as error:
+            except Exception as error:  # before 2.19, Ansible passes on whatever a filter raises
                 if type(error).__name__ == "AnsibleValueOmittedError":
                     return None
                 raise ValueError(_reason(error)) from None
@@ -216,10 +216,10 @@ def _is_omitted(value: Any) -> bool:
     return isinstance(value, str) and value.startswith(_OMITTED)
 
 
-def _reason(error: AnsibleError) -> str:
+def _reason(error: Exception) -> str:
     """Return the cause of a failed evaluation. Ansible before 2.19 puts the whole value before it."""
-    message = str(getattr(error, "orig_exc", None) or error) if Origin is None else error.message
-    return message.splitlines()[0].partition(". String: ")[0].rpartition("}}: ")[2].rpartition("}: ")[2][:200]
+    first_line = (getattr(error, "message", "") or str(error)).partition("\n")[0]
+    return re.split(r"[}\]]: ", first_line.partition(". String: ")[0])[-1][:200]
 
 
 @cache

@@ -57,7 +57,9 @@ def definition_ids(config: Mapping[str, Any]) -> dict[str, list[str]]:
     """Return the IDs of a configuration's `services` and `checks`."""
     return {
         kind: [
-            str(field(one, "id") or field(one, "name")) for one in as_list(config.get(kind)) if isinstance(one, dict)
+            str(field(one, "id") or field(one, "check_id") or field(one, "name"))
+            for one in as_list(config.get(kind))
+            if isinstance(one, dict)
         ]
         for kind in ("services", "checks")
     }

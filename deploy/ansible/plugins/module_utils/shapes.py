@@ -13,7 +13,7 @@ def as_list(value: Any) -> list[Any]:
     """Return a value as a list. An empty value has no items, and any other scalar or mapping is the only item."""
     if isinstance(value, str) and value.lstrip().startswith("["):  # from an INI file or -e
         for parse in (json.loads, ast.literal_eval):
-            with suppress(ValueError, SyntaxError):
+            with suppress(ValueError, SyntaxError, TypeError):
                 value = parse(value.strip())
                 break
     if isinstance(value, (list, tuple)):

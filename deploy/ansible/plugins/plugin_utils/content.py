@@ -104,7 +104,7 @@ def _items(value: Any) -> list[Any]:
 def _identity(name: str, item: Any) -> str:
     if name in ("intentions", "peer_intentions"):
         item = {**item, "description": ""}
-    return json.dumps(item, sort_keys=True, default=str)
+    return json.dumps(item, sort_keys=True)
 
 
 def _intentions(items: list[Json]) -> list[Json]:
@@ -148,7 +148,7 @@ def _keys(values: Json) -> Json:
 
 
 def _exports(exports: Json) -> dict[str, list[str]]:
-    found = {str(service): as_list(peers) for service, peers in exports.items()}
+    found = {service: as_list(peers) for service, peers in exports.items()}
     for service, peers in found.items():
         if any(isinstance(peer, (list, dict)) for peer in peers):
             raise ValueError(f"{service} must have a list of peers' names")
@@ -166,7 +166,6 @@ _NORMALIZERS: dict[str, Callable[[Any], Any]] = {
     "peer_intentions": _intentions,
     "config_entries": _entries,
     "kv": _keys,
-    "policies": lambda policies: {str(name): rules for name, rules in policies.items()},
     "exports": _exports,
     "history_prefixes": lambda prefixes: [prefix.removeprefix("/") for prefix in prefixes],
     "owner": _owner,

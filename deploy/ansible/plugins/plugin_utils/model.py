@@ -122,7 +122,7 @@ class Node:
             if not field(service, "name") or isinstance(field(service, "name"), (list, dict)):
                 raise Invalid(f"rostra_services[{number}] needs one name: write a list of services, each with its name")
         for number, check in enumerate(value if name == "checks" else ()):
-            if not field(check, "name") and not field(check, "id"):
+            if not any(field(check, key) for key in ("name", "id", "check_id")):
                 raise Invalid(f"rostra_checks[{number}] has no name: write a list of checks, each with its name")
         return value
 

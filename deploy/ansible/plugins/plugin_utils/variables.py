@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -119,7 +120,7 @@ def _text(name: str, value: Any, spec: Mapping[str, Any]) -> str:
 def _fields(name: str, given: dict[str, Any], spec: Mapping[str, Any]) -> dict[str, Any]:
     options = spec.get("options")
     if options is None:
-        return given
+        return json.loads(json.dumps(given))  # as a module gets it, with text for all keys
     fields = {str(key).lower(): value for key, value in given.items()}
     if len(fields) < len(given):
         raise Invalid(f"{name} has a field twice, in different letter case: remove one")
