@@ -158,7 +158,7 @@ def _package_problems(model: Json, host: Json) -> Iterator[str]:
     for name, instead in (("package", "rostra_wheelhouse"), ("envoy_package", "rostra_envoy: true")):
         if model[name] and not host["has_dpkg"]:
             yield f"rostra_{name} needs Debian or Ubuntu: on this host, set {instead} instead"
-        elif model[name].endswith("_arm64.deb" if host["machine"] == "x86_64" else "_amd64.deb"):
+        elif model[name] and model[name].endswith("_arm64.deb" if host["machine"] == "x86_64" else "_amd64.deb"):
             yield (
                 f"rostra_{name}: {os.path.basename(model[name])} was not built for {host['machine']}:"
                 f" build it on such a machine, or set {instead} instead"
