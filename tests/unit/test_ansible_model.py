@@ -317,6 +317,11 @@ def test_variable_of_the_role_for_consul_points_to_rostra_config(name):
     assert "rostra_config" in check({name: "any"}).warnings
 
 
+def test_services_that_rostra_config_replaces_get_a_warning():
+    checked = check({"rostra_services": [{"name": "a"}], "rostra_config": {"services": [{"name": "b"}]}})
+    assert "rostra_services has no effect" in checked.warnings
+
+
 def test_missing_facts_outside_the_limit_stop_only_a_firewall():
     own = {host: {"rostra_bind_address": UNDEFINED} for host in ("s2", "db")}
     checked = check(own=own, limit=["s1", "web"])
@@ -336,7 +341,14 @@ MEMBER = {
     "active_version": "1.2.3",
     "needs_file": False,
     "needs_envoy_package": False,
-    "configured": {"datacenter": "dc1", "data_dir": "/var/lib/rostra", "has_data": True, "bind_addr": "127.0.0.5"},
+    "has_raft_log": False,
+    "configured": {
+        "server": False,
+        "datacenter": "dc1",
+        "data_dir": "/var/lib/rostra",
+        "has_data": True,
+        "bind_addr": "127.0.0.5",
+    },
 }
 
 
@@ -349,6 +361,8 @@ MEMBER = {
         ({"rostra_user": "mesh"}, {}, "set `rostra_user: rostra`"),
         ({"rostra_data_dir": "/srv/rostra"}, {"is_new": True, "certified_name": ""}, "move that directory"),
         ({"rostra_bind_address": "127.0.0.9"}, {"lacks_address": True}, "has no address 127.0.0.9"),
+        ({}, {"has_raft_log": True, "configured": {"server": True}}, "list the host in rostra_servers again"),
+        ({}, {"configured": {"server": True}}, None),
         ({"rostra_node_name": "db-01"}, {"certified_name": ""}, None),
         ({"rostra_node_name": "db-01", "rostra_config": {"node_name": "db"}}, {}, None),
         ({"rostra_data_dir": "/srv/rostra"}, {}, None),

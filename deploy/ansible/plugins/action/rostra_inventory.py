@@ -19,7 +19,7 @@ from ansible_collections.rostra.rostra.plugins.plugin_utils.model import SETTING
 from ansible_collections.rostra.rostra.plugins.plugin_utils.rules import checked_model
 from ansible_collections.rostra.rostra.plugins.plugin_utils.run import Run
 from ansible_collections.rostra.rostra.plugins.plugin_utils.templates import VaultValues, parts
-from ansible_collections.rostra.rostra.plugins.plugin_utils.variables import PREFIX, Invalid, Variables
+from ansible_collections.rostra.rostra.plugins.plugin_utils.variables import OF_PLAYBOOKS, PREFIX, Invalid, Variables
 
 try:
     from ansible._internal._datatag._tags import Origin, SourceWasEncrypted, VaultedValue
@@ -59,6 +59,10 @@ class ActionModule(ActionBase):
         models = {str(host): model for host in hosts if (model := self._raw(host).get("rostra_model"))}
         fleet = Fleet(self._inventory, models, self._task.args["scope"])
         result = fleet.check()
+        extra = self._task.get_variable_manager().extra_vars
+        for name in (name for name in OF_PLAYBOOKS if name not in extra):
+            for host in (host for host in models if name in self._raw(host)):
+                fleet.warnings.add(host, f"{name} has no effect in the inventory: pass it with -e")
         problems = fleet.problems.lines()
         warnings = fleet.warnings.lines()
         secrets = self._all_vault_values(models) if problems or warnings else ()
@@ -101,9 +105,8 @@ class ActionModule(ActionBase):
     def _summarize(self) -> Json:
         listed = [one["nodes"]["any"] for one in self._results("rostra_listed_members") if "nodes" in one]
         members = [name for one in listed for name in one.get("members", ())]
-        return {
-            "lines": self._run(self._vars["ansible_play_hosts"]).summary(members, self._vars["ansible_play_hosts_all"])
-        }
+        run = self._run(self._vars["ansible_play_hosts"])
+        return {"lines": run.summary(members, self._vars["ansible_play_hosts_all"])}
 
     @property
     def _host(self) -> str:

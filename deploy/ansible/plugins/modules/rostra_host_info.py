@@ -273,6 +273,7 @@ def state(module: AnsibleModule) -> dict[str, Any]:
         "anchors": anchors(data_dir),
         **certificate(module, data_dir / "tls/issued.pem", wanted["python"]),
         "configured": configured(config_dir),
+        "has_raft_log": (data_dir / "server/raft").exists(),
         "data_owner": owner_of(data_dir / "tls/node.key"),
         "lacks_address": lacks_address(module.params["address"]),
         "active_version": link_target(installation.directory / "current") or "",

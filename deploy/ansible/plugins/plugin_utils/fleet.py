@@ -62,6 +62,10 @@ class Fleet:
             self.problems.add(host, *problems)
             self.warnings.add(host, *(text for text in model["invalid"].values() if text not in problems))
             self.warnings.add(host, *map(spelling.warning, model["unknown"]))
+            for name in (
+                name for name in ("services", "checks") if model.get(name) and name in model.get("config", ())
+            ):
+                self.warnings.add(host, f"rostra_{name} has no effect, because rostra_config replaces it: use only one")
         sites = list(dict.fromkeys(model.get("site", "") for model in self._models.values()))
         fleet = {"sites": sites, "writers": self._writers(), "suspects": {}, "suspected_content": []}
         if is_installing:

@@ -82,6 +82,12 @@ def obstacles_to_start(model: Json, host: Json) -> Iterator[str]:
             f"the node has joined the datacenter {site}, which would refuse it as part of {wanted['datacenter']}:"
             f" set `rostra_datacenter: {site}`. If {model['config_dir']}/rostra.json is wrong instead, correct it there"
         )
+    if name and previous.get("server") == host.get("has_raft_log") != wanted["server"]:
+        role, group = ("a client", "rostra_agents") if wanted["server"] else ("a server", "rostra_servers")
+        yield (
+            f"the node has joined as {role}, and cannot change that:"
+            f" list the host in {group} again. To give it another role, destroy it first"
+        )
     if host["is_new"] and previous.get("has_data") and previous["data_dir"] != wanted["data_dir"]:
         yield (
             f"rostra_data_dir: the node's data is in {previous['data_dir']}: stop its units and move that directory to"
