@@ -221,7 +221,7 @@ class Node:
 
     @cached_property
     def installation(self) -> Json:
-        """What the modules need to know about the installation."""
+        """The description of the installation for the modules."""
         names = ("is_packaged", "consul_command", "user", "group", "install_dir", "config_dir", "data_dir", "program")
         return {
             **{name: getattr(self, name) for name in names},
@@ -297,7 +297,7 @@ class Node:
 
     @cached_property
     def agent_config(self) -> Json:
-        """What `module_utils/agent_config.py` composes rostra.json from."""
+        """The input from which `module_utils/agent_config.py` composes rostra.json."""
         optional = {
             "consul_api": self.consul_api,
             "advertise_addr_wan": self.wan_address,

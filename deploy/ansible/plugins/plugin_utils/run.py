@@ -56,9 +56,9 @@ class Run:
     def summary(self, members: Sequence[str], hosts_of_run: Sequence[str]) -> list[str]:
         """Return the last lines of the play `site`. `members` are the names of the cluster's nodes."""
         lines = [*self._deletions(), *self._versions(), *self._outdated_hosts(set(hosts_of_run))]
-        if strangers := sorted(set(members) - set(self._fleet["node_names"].values())):
+        if unlisted := sorted(set(members) - set(self._fleet["node_names"].values())):
             lines.append(
-                f"These members are not in the inventory: {', '.join(strangers)}. To remove one, add it again and run"
+                f"These members are not in the inventory: {', '.join(unlisted)}. To remove one, add it again and run"
                 " the play rostra.rostra.destroy, or run `rostra operator node revoke NODE` on a server"
             )
         models = [state["rostra_model"] for state in self._states.values()]
