@@ -9,15 +9,18 @@ from .variables import COLLECTION
 
 #: AWX sets one of these variables for each job.
 _JOB_VARIABLES = ("awx_job_id", "tower_job_id")
-#: ansible-runner and AWX set these in the container of an execution environment.
-_JOB_ENVIRONMENT = ("LAUNCHED_BY_RUNNER", "AWX_PRIVATE_DATA_DIR")
+#: ansible-runner keeps a job's files here if it runs the job in a container.
+_JOB_DIRECTORY = "/runner/"
 
 
 def why_not_lasting(directory: str, variables: Container[str], environ: Mapping[str, str], *, is_chosen: bool) -> str:
     """Return why the files in a directory may be lost, or "". `is_chosen` says that the user has named it."""
     if Path(directory).resolve().is_relative_to(COLLECTION):
         return f"{directory} is inside the collection, which an upgrade replaces"
-    is_job = any(name in variables for name in _JOB_VARIABLES) or any(name in environ for name in _JOB_ENVIRONMENT)
-    if not is_chosen and (is_job or Path(directory).is_relative_to("/runner")):
+    is_job = any(name in variables for name in _JOB_VARIABLES) or "AWX_PRIVATE_DATA_DIR" in environ
+    is_in_container = any(
+        path.startswith(_JOB_DIRECTORY) for path in (directory, environ.get("AWX_ISOLATED_DATA_DIR", ""))
+    )
+    if not is_chosen and (is_job or is_in_container):
         return "this run is in an execution environment, whose files are discarded"
     return ""
