@@ -5,4 +5,3 @@
     step: read_host
   register: rostra_model
   no_log: true
-  any_errors_fatal: true
