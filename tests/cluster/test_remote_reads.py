@@ -53,7 +53,7 @@ async def test_reads_are_conditional_and_show_every_acknowledged_write(tmp_path:
         entries = await asyncio.gather(*(other.fetch(ListKeys("big/")) for _ in range(100)))
         assert {len(entry.rows) for entry in entries} == {2500}
         assert counts["reads"] == reads + 1
-        assert both.received() - received < 10_000  # the server's copy was confirmed
+        assert both.received() - received < 80_000  # the server's copy of 800 kB was confirmed, beside other traffic
 
         live = await ready(results, ListKeys("big/"))
         await both.write(DeleteTree("big/"))  # one update of more chunks than the stream has credit for
