@@ -7,6 +7,8 @@ has flow control, retransmission with backoff, resets, and connections that stay
 from __future__ import annotations
 
 import errno
+import fcntl
+import io
 import itertools
 import os
 import select
@@ -432,8 +434,6 @@ class Socket:
 
     def makefile(self, mode: str = "rb") -> Any:
         """Return a reader with a descriptor of its own, as `http.client` needs it."""
-        import io
-
         own = self.dup()
         own.settimeout(self._timeout_s)
 
@@ -525,8 +525,6 @@ def _address_dump(machine: Machine) -> bytes:
 
 
 def install() -> None:
-    import fcntl
-
     socket.socket = Socket
     socket.socketpair = socketpair
     socket.send_fds = send_fds

@@ -70,6 +70,7 @@ class Change:
 
     def warm_up(self, client: Client, number: int) -> None:
         """Use the object that this version will withdraw."""
+        self.is_outdated(client, number)
 
     def _latest_before(self, time: float) -> Version | None:
         versions = (one for one in reversed(self._versions) if one.acknowledged_at < time and one.epoch % 2 == 0)
@@ -90,9 +91,6 @@ class Revocation(Change):
         response = client.get("/v1/kv/beat?stale", token=_uuid(2, number), timeout_s=PROBE_TIMEOUT_S)
         return response.status in (200, 404)
 
-    def warm_up(self, client: Client, number: int) -> None:
-        self.is_outdated(client, number)
-
 
 class Deny(Change):
     name = "a deny"
@@ -110,9 +108,6 @@ class Deny(Change):
         response = client.get(path, timeout_s=PROBE_TIMEOUT_S)
         return response.status == 200 and response.json["Allowed"]
 
-    def warm_up(self, client: Client, number: int) -> None:
-        self.is_outdated(client, number)
-
 
 class Deregistration(Change):
     name = "a deregistration"
@@ -124,9 +119,6 @@ class Deregistration(Change):
 
     def is_outdated(self, client: Client, number: int) -> bool:
         return look_up(f"moving-{number}.service.{PRIMARY}.consul") == "192.0.2.1"
-
-    def warm_up(self, client: Client, number: int) -> None:
-        self.is_outdated(client, number)
 
 
 class WatchedKey(Change):
@@ -145,7 +137,7 @@ class WatchedKey(Change):
 
     def is_outdated(self, client: Client, number: int) -> bool:
         seen = self._seen.get(client.host)
-        return seen is not None and seen < self._indexes[number]
+        return seen is not None and seen < self._indexes.get(number, 0)
 
     def watch(self, host: Host) -> None:
         client = Client(host)
