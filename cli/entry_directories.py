@@ -17,7 +17,8 @@ from rostra.runtime.parsing.hcl import SyntaxProblem, parse_hcl
 from rostra.runtime.parsing.inputs import InputError, decode_text
 
 NO_YAML = "YAML and Kubernetes resources are not supported: write the entry in HCL or JSON"
-_RENAME = "Its name must end in .hcl or .json, in lower case, and must not begin with a dot"
+_RENAME = "To be applied, its name must end in .hcl or .json, in lower case, and must not begin with a dot"
+_NO_TOML = "TOML is not supported: write the entry in HCL or JSON"
 _MOVE = "Move it out of the directory whose name begins with a dot"
 _SUFFIXES = (".hcl", ".json")
 _BYTES_MAX = 1 << 20
@@ -50,10 +51,16 @@ def files_in(top: str) -> Iterator[tuple[str, str]]:
             if file in read:
                 yield name, ""
             elif not is_template_or_copy and _looks_like_entry(name):
-                yield name, NO_YAML if is_yaml(name) else _RENAME
+                yield name, _remedy(name)
         for hidden in sorted(one for one in below if one[0] == "." and not _TOOL_DIRECTORY.fullmatch(one)):
             yield from ((name, _MOVE) for name in _hidden_entries(os.path.join(directory, hidden)))
         below[:] = sorted(one for one in below if one[0] != ".")
+
+
+def _remedy(name: str) -> str:
+    if is_yaml(name):
+        return NO_YAML
+    return _NO_TOML if name.lower().endswith(".toml") else _RENAME
 
 
 def is_yaml(name: str) -> bool:

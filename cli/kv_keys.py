@@ -112,5 +112,5 @@ def explain_closed_lock(client: Client, key: str) -> list[str]:
     with suppress(Failed):
         about = client.find(key_path(key), {"why": ""})
         if isinstance(about, dict) and about.get("ClosedFor"):  # Consul returns a list
-            return [f"The lock is closed for another {about['ClosedFor']}, until its last holder must have stopped"]
+            return [f"Lock delay: the lock is closed for another {about['ClosedFor']}, so that its holder can stop"]
     return []

@@ -213,5 +213,6 @@ def _question(args: Arguments) -> tuple[str, str, str]:
     """Validate and return a permission's (resource, name, verb). Raises BadRequest."""
     resource, name, verb = (str(args.get(word, "")) for word in ("resource", "name", "verb"))
     if resource not in RESOURCES or verb not in ("read", "list", "write"):
-        raise BadRequest(f"{resource}:{verb}: the resources are {', '.join(RESOURCES)}; read, list or write")
+        choices = f"the resources are {', '.join(RESOURCES)}, and the verbs are read, list and write"
+        raise BadRequest(f"{resource}:{verb}: {choices}" if resource or verb else f"Missing permission: {choices}")
     return resource, name, verb

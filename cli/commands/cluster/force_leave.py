@@ -28,7 +28,7 @@ COMMANDS = {
             Flag("wan", "NODE is NAME.DATACENTER, a server of this datacenter. See also `link remove`.", "switch"),
         ),
         http_flags="agent",
-        text='A live node is refused. If the agent has consul_api = "1.22", it stays a member with only a warning.'
+        text='A live node is refused. With the setting consul_api = "1.22", the command only warns, and the node stays.'
         " The ACL tokens that Rostra created for a client and its services stop working."
         " If the node comes back later, it becomes a member again and gets them back. A server is also"
         " removed from the Raft configuration, and must be admitted again.",

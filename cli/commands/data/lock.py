@@ -275,7 +275,7 @@ def _shown(about: dict[str, Any]) -> str:
     else:
         lines.append(("Held by", "nobody"))
         if about["ClosedFor"]:
-            lines.append(("Closed", f"for another {about['ClosedFor']}: until its last holder must have stopped"))
+            lines.append(("Closed", f"for another {about['ClosedFor']}, so that its previous holder can stop"))
     if last := about["LastHold"]:
         lines += [("Last hold", f"{last['Since'] or '?'} to {last['Until']}: {last['Reason']}"), ("By", _session(last))]
     return wide_columns(lines)

@@ -51,6 +51,7 @@ TYPES_AT = {
 }
 #: By path, the parameters without which every request fails.
 REQUIRED_AT = {
+    **{f"/v1/acl/{name}": "resource verb" for name in ("explain", "who-can")},
     "/v1/agent/maintenance": "enable",
     "/v1/agent/service/maintenance/{id}": "enable",
     **{f"/v1/connect/intentions/{name}": "source destination" for name in ("check", "exact", "explain")},

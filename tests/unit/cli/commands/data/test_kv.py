@@ -98,7 +98,7 @@ def test_put_that_did_not_happen_is_exit_1(rostra_cli: Any, agent: Any, words: A
 @pytest.mark.parametrize(
     ("about", "hint"),
     [
-        ({"ClosedFor": "17s"}, "The lock is closed for another 17s, until its last holder must have stopped\n"),
+        ({"ClosedFor": "17s"}, "Lock delay: the lock is closed for another 17s, so that its holder can stop\n"),
         ({"ClosedFor": ""}, ""),
         ([{"Key": "k"}], ""),
     ],

@@ -218,7 +218,7 @@ async def test_verbose_contender_is_told_once_that_the_lock_is_closed(locks: Loc
     status, out, err = await locks.run("-verbose", "-timeout=200ms", "x", "true")
     assert status == 1
     assert out.endswith(WAITS.decode())
-    assert err.count("The lock is closed for another 18s") == 1
+    assert err.count("the lock is closed for another 18s") == 1
 
 
 def test_the_example_of_fencing_in_the_docs_refuses_an_older_holder(tmp_path: Path) -> None:

@@ -73,7 +73,7 @@ YAML = "Kind: service-defaults\nName: db\n"
 UNREADABLE = [
     ("allow.yaml", KUBERNETES, "Kubernetes resources are not supported"),
     ("db.yml", YAML, "YAML"),
-    ("db.toml", HCL, "must end in .hcl or .json"),
+    ("db.toml", HCL, "TOML is not supported"),
 ]
 SET_ASIDE = [
     *((f"db.hcl.{suffix}", HCL, "must end in .hcl or .json") for suffix in ("example", "disabled", "j2")),
