@@ -10,11 +10,12 @@ from pathlib import Path
 
 from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.known_servers import EVERY_AT_SERVER_S, EVERY_S, KnownServers
-from rostra.agent.cluster.connection.saved_servers import FILE_NAME
+from rostra.agent.cluster.connection.saved_servers import FALLBACK_FILE_NAME, FILE_NAME
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.connection.server_order import in_order
 from rostra.agent.cluster.membership.discovery import Discovery
 from rostra.agent.cluster.membership.join import ServerHint, discover
+from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.wiring.lifetime import Lifetime
 from rostra.agent.wiring.own_node import OwnNode
 from rostra.runtime.observability import log as logging
@@ -43,7 +44,8 @@ class ServerSearch:
         self._found: list[ServerHint] = []  # by the last search
         self._search_at = 0.0
         self._discovery = Discovery(self._lifetime.tasks, config.retry_interval_s)
-        remembered = Path(config.data_dir) / FILE_NAME if config.data_dir and not node.is_server else None
+        directory = data_dir(config)
+        remembered = Path(directory, FALLBACK_FILE_NAME if node.is_server else FILE_NAME) if directory else None
         self.known = KnownServers(remembered, every_s=EVERY_AT_SERVER_S if node.is_server else EVERY_S)
         self._unreachable = logging.RateLimited(log, config.retry_interval_s)
 

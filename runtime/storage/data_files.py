@@ -78,6 +78,7 @@ FILES = (
     DataFile("access-logs/*", kind="output"),
     # A server
     DataFile("founding.key", is_essential=True, caveat="unused once the node has a certificate"),
+    DataFile("fallback-servers.json"),
     DataFile("rebuilt-from", kind="output"),
     DataFile(RECOVERED, kind="output"),
     DataFile("seal-keys", is_essential=True, kind="directory"),

@@ -38,6 +38,7 @@ class KnownServers:
         self._path = path
         self._writer = BackgroundWriter(self._path) if self._path is not None else None
         self._every_s = every_s
+        self._saved = ""
         self.replicas: set[str] = set()  # the keys of those that never vote
         self.now: list[ServerAddress] = []  # as the servers said last
         self.fleet = 0  # the cluster's number of nodes; 0 from older servers
@@ -67,10 +68,7 @@ class KnownServers:
             self.fleet = max((r.get("fleet", 0) for r in rows), default=0)
             for callback in self.on_learnt:
                 callback()
-            if self._path is not None and self._writer is not None and rows:
-                text = json.dumps([{k: r.get(k) for k in ("host", "port", "key_hash")} for r in rows])
-                with contextlib.suppress(OSError):  # the next refresh tries again
-                    await self._writer.write(partial(damaged_files.write_expendable, self._path, text.encode(), _parse))
+            await self._save()
 
     async def keep(self, servers: Servers) -> None:
         """Refresh the list periodically until cancelled."""
@@ -78,6 +76,15 @@ class KnownServers:
             may_grow = len(self.now) < REDUNDANT_SERVERS
             await asyncio.sleep(min(self._every_s, EVERY_WHILE_GROWING_S) if may_grow else self._every_s)
             await self.learn(servers)
+
+    async def _save(self) -> None:
+        text = json.dumps([{"host": one.host, "port": one.port, "key_hash": one.key_hash} for one in self.now])
+        if self._path is None or self._writer is None or not self.now or text == self._saved:
+            return
+        self._saved = ""
+        with contextlib.suppress(OSError):  # the next refresh tries again
+            if await self._writer.write(partial(damaged_files.write_expendable, self._path, text.encode(), _parse)):
+                self._saved = text
 
 
 def _parse(data: bytes) -> list[ServerAddress]:

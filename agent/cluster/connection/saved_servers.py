@@ -1,4 +1,4 @@
-"""The file in which a node saves the servers that it knows. It is read before the server process is spawned."""
+"""The files in which a node saves the servers that it knows. One is read before the server process is spawned."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from pathlib import Path
 from rostra.runtime.storage import damaged_files
 from rostra.wire.values.address import host_port
 
+#: A client's current list. On a server, it keeps the list from the join, which the server process uses to bootstrap.
 FILE_NAME = "servers.json"
+#: The current list of a server's agent, which needs it if its own server process does not respond at the next start.
+FALLBACK_FILE_NAME = "fallback-servers.json"
 
 
 def joined_servers(directory: Path) -> list[str]:

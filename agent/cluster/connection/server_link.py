@@ -387,9 +387,10 @@ class ServerLink(ServerRequests):
             refused: dict[str, Reason] = {}
             held = False
             addresses = await self._addresses(bool(self.last_error))
+            self._has_own_server |= any(address.path for address in addresses)
             for address in self.in_order_of_trust(addresses):
                 try:
-                    connection, server = await self._dial(address)
+                    connection, server = await self._dial_in_turn(address, has_alternative=len(addresses) > 1)
                 except (Conflict, Denied) as e:
                     if self._is_fallback(address):  # a refusal must not delay the next attempt at the own server
                         tried.append(f"{address}: {e.message}")
@@ -438,6 +439,20 @@ class ServerLink(ServerRequests):
             if held or refused:
                 backoff.reset()
 
+    async def _dial_in_turn(
+        self, address: ServerAddress, *, has_alternative: bool
+    ) -> tuple[FrameConnection, dict[str, object]]:
+        """Dial `address`. Give up early on this host's server if it is silent, unless the others have failed too."""
+        if not address.path or not has_alternative or self.last_error:
+            return await self._dial(address)
+        try:
+            async with asyncio.timeout(CURRENT_S):
+                return await self._dial(address)
+        except TimeoutError:
+            self.sickness = Sickness(address, str(self._about().get("name", "")), "it does not respond")
+            self._left_at[address] = time.monotonic()
+            raise NoLeader("it does not respond") from None
+
     def _spread_s(self, is_first: bool) -> float:
         """Return the extra random delay allowed before a reconnect, so that agents do not all start TLS handshakes at
         once.
@@ -469,7 +484,6 @@ class ServerLink(ServerRequests):
         self._client = client
         self._connection = connection
         self.address = address
-        self._has_own_server |= bool(address.path)
         self._since = 0
         self._waiting_since = math.inf
         self.reconnects += 1
@@ -666,6 +680,8 @@ class ServerLink(ServerRequests):
         # the last two: an invalid address
         except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:
             connection.abort("dial failed")
+            if address.path and isinstance(e, (ConnectionError, FileNotFoundError)):
+                self.has_own_server_exited = True
             raise NoLeader(explain(e)) from None
         except BaseException:
             connection.abort("refused")

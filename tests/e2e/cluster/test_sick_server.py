@@ -10,7 +10,7 @@ import pytest
 
 from rostra.agent.cluster.membership.join import discover
 from rostra.runtime.tls.identity import NodeIdentity
-from tests.support.processes import Agent, ProcessCluster, Processes, dig_short, eventually, send
+from tests.support.processes import ROSTRA, Agent, ProcessCluster, Processes, dig_short, eventually, freeze, send
 from tests.support.repeating import repeating
 from tests.support.slow_sync import SlowSync, compiled
 
@@ -111,3 +111,29 @@ def test_open_pages_of_the_web_ui_do_not_keep_an_agent_at_a_sick_server(processe
         assert client.api.keys("key") == {"key": "new"}
         assert server_of(client) != sick.name
     assert set(statuses) == {200}
+
+
+def test_agent_that_starts_beside_its_frozen_server_uses_the_servers_that_it_knew(processes: Processes) -> None:
+    cluster = ProcessCluster(processes, SERVERS, ["c1"])
+    cluster.start()
+    cluster.wait_until_healthy()
+    agent = cluster.agents["s3"]
+    assert agent.process.stop() == 0
+    server = processes.start([*ROSTRA, "server", *(flag for flag in agent.argv[1:] if flag != "-server")])
+    eventually("the server's unit runs", (agent.data_dir / "server-unit").exists, 30)
+    processes.restart(agent)
+    cluster.wait_until_healthy()
+    cluster.lead("s1")
+    eventually("the servers are known", lambda: servers_known_to(agent, cluster) == len(SERVERS))
+    assert cluster.agents["s1"].api.write_key("key", "value")
+    assert agent.process.stop() == 0
+
+    freeze(server.pid)
+    try:
+        processes.restart(agent)
+        eventually("a read through another server", lambda: agent.api.keys("key") == {"key": "value"}, 20)
+        assert server_of(agent) != agent.name
+    finally:
+        send(server.pid, signal.SIGCONT)
+
+    eventually("the return to its own server", lambda: server_of(agent) == agent.name, 60)

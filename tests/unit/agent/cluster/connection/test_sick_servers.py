@@ -34,6 +34,7 @@ class Server:
         self.name = name
         self.ping: tuple[object, ...] | None = HEALTHY
         self.is_stuck = False
+        self.greets = True
         self.pings = 0
         self.connections = 0
         self.streams: list[tuple[FrameConnection, int]] = []
@@ -74,7 +75,8 @@ class Server:
 
         def greeting(payload: bytes) -> None:
             connection.on_frame = request
-            connection.send(hello("ok", name=self.name))
+            if self.greets:
+                connection.send(hello("ok", name=self.name))
 
         connection.on_frame = greeting
         return connection
@@ -99,7 +101,7 @@ class Site:
         self.tasks.append(asyncio.ensure_future(work))
         return self.tasks[-1]
 
-    async def start_agent(self, *, is_server: bool = False) -> None:
+    async def start_agent(self, *, is_server: bool = False, expected: str = "a") -> None:
         async def addresses(has_failed: bool) -> list[ServerAddress]:
             return self.fallback.addresses() if is_server else self.addresses
 
@@ -111,7 +113,7 @@ class Site:
         candidates = self.fallback.alternatives if is_server else lambda: self.others
         self.spawn(SickServers(self.link, candidates).keep_avoiding())
         self.spawn(self.fallback.keep_returning())
-        await self.uses("a")
+        await self.uses(expected)
 
     async def uses(self, name: str) -> None:
         await eventually(lambda: self.link.connected and self.link.server_hello["name"] == name)
@@ -215,6 +217,26 @@ async def test_agent_returns_to_its_own_server_and_waits_longer_after_a_relapse(
     await site.uses("a")
     assert site.link.sick_server() is None
     assert site.fallback.recovery_s() == 2 * first_s
+
+
+async def test_agent_that_starts_beside_a_frozen_server_uses_another_and_returns(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_link, "HOLD_S", 0.1)
+    site.servers[0].greets = False
+    await site.start_agent(is_server=True, expected="b")
+    assert "it does not respond" in str(site.link.sick_server())
+    site.servers[0].greets = True
+    await site.uses("a")
+
+
+async def test_agent_that_starts_while_its_server_is_down_uses_another_and_returns(site: Site, tmp_path: Path) -> None:
+    (tmp_path / "a").rename(tmp_path / "away")
+    await site.start_agent(is_server=True, expected="b")
+    assert site.link.sick_server() is None
+    assert site.fallback.recovery_s() == 0
+    (tmp_path / "away").rename(tmp_path / "a")
+    await site.uses("a")
 
 
 async def test_agent_of_a_removed_server_leaves_the_others(site: Site) -> None:
