@@ -98,6 +98,30 @@ async def test_lagging_server_undoes_nothing(tmp_path: Path, monkeypatch: pytest
         await results.close()
 
 
+async def test_lagging_server_does_not_refuse_the_valid_token_of_a_new_watch(tmp_path: Path) -> None:
+    async with AclCluster(tmp_path) as cluster:
+        leader = await cluster.leading()
+        lagging = cluster.followers()[0]
+        link = cluster.session(leader, "a1")
+        await connect(link, lagging)
+        results = Results(link)
+        await lagging.node.barrier("default")
+        isolate(lagging)
+        _, valid = await new_token(leader)
+        barriers = lagging.node.counts["barrier_rounds"]
+
+        live = results.live(ServiceInstances("db"), token=valid)
+        await eventually(lambda: live.error or lagging.node.counts["barrier_rounds"] > barriers)
+        await link.barrier("stale")  # the server has now replied to the watch
+        await connect(link, leader)
+
+        assert live.error is None
+        assert await live.ready(10)
+        unknown = results.live(ServiceInstances("db"), token=str(uuid.uuid4()))
+        assert isinstance(await eventually(lambda: unknown.error), Denied)
+        await results.close()
+
+
 async def test_older_state_wins_once_it_has_a_leader(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         link = cluster.session(await cluster.leading())

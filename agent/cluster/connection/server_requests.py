@@ -232,7 +232,7 @@ class ServerRequests:
                 await asyncio.sleep(self._jitter(0.05, 0.2) if full else 0)
             except Denied:
                 self.lag.index_wanted.set()
-                if present or not (seen and full):
+                if present or not full or self._scope:  # another site's server has caught up before it refused
                     raise
                 try:
                     present = (await self.barrier("default")).index
