@@ -131,9 +131,8 @@ class Federation:
         overrides = Overrides(node, connections, replication.secondary)
         succession = self.succession = Succession(node, connections, replication, has_acls=authorizers is not None)
         promotions = Promotions(node, connections, self.router, self.outbound, replication, authorizers)
-        self.table |= (
-            overrides.table | promotions.table | Follows(node, connections, replication, succession, peers).table
-        )
+        follows = Follows(node, connections, replication, succession, peers, self.dns_token.create_for_local_agents)
+        self.table |= overrides.table | promotions.table | follows.table
         self.tasks |= {"obsolete blocks": overrides.drop_obsolete_blocks, "succession": succession.run}
         self.tasks["abandoned handovers"] = promotions.resume_writes
         self.metrics.append(overrides.samples)
@@ -148,6 +147,7 @@ class Federation:
         directory: Path | None,
     ) -> None:
         self.dns_token = SiteDnsToken(node, self.outbound, authorizers)
+        self.table |= self.dns_token.table
         queries = RemoteQueries(self.router, authorizers, self.dns_token)
         self.last_known = LastKnown(node, directory)
         reads = OutboundReads(node, self.router, queries, self.last_known, peers.clients, spawn)

@@ -45,6 +45,7 @@ ARGUMENTS: dict[str, Any] = {
 NODE_METHODS = {
     "status.time",
     "migration.report",
+    "primary.dns-token",
     *(
         "flows.answer",
         "flows.questions",

@@ -15,7 +15,7 @@ from tests.support.acl_cluster import AclCluster
 WIRE_NAMES = """
     link.view
     imports.want ca.site-roots
-    override.offered primary.follow primary.hand-over primary.position primary.promote primary.switch
+    override.offered primary.dns-token primary.follow primary.hand-over primary.position primary.promote primary.switch
     replication.behind replication.catch-up replication.confirmed replication.status
     link.accept link.establish link.establish-configured link.join link.join-configured link.remove link.token
     acl.check-method acl.explain acl.login acl.logout acl.oidc-callback acl.oidc-url acl.rights acl.seals-secrets

@@ -12,6 +12,8 @@ from rostra.server.state.access.acl import MANAGEMENT, DeleteToken, SetToken
 from rostra.server.state.access.workload_tokens import DNS_IDENTITY
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.membership.cluster import BindNode
+from rostra.wire.caller import Caller
+from rostra.wire.methods import primary as methods
 from tests.support.acl_cluster import manage
 from tests.support.secondaries import Following
 from tests.support.sites import connections
@@ -46,6 +48,27 @@ async def test_site_that_begins_to_follow_keeps_the_tokens_of_agents_and_service
         assert done["Sites"] == preview["Sites"]
         for secret, status in {"agent": 200, "web": 200, "web in dc1": 200, "admin": 403}.items():
             assert (await dc2.call("GET", "/v1/acl/token/self", None, {"X-Consul-Token": secret})).status == status
+
+
+async def test_agents_of_a_site_that_begins_to_follow_can_read_the_primarys_catalog(tmp_path: Path) -> None:
+    settings = {"dc2": {"primary_datacenter": ""}}
+    async with Following(tmp_path, {"dc1": 1, "dc2": 1}, settings) as sites, sites.api("dc2") as dc2:
+        primary = (await sites["dc1"].leading()).node
+        node = (await sites["dc2"].leading()).node
+        await eventually(lambda: node.tables.accessors and primary.tables.accessors)
+        await primary.own_write(Register("n", "10.0.0.1", service={"name": "api"}))
+        await node.own_write(SetToken("of-agent", AGENT, secret="agent"))
+        await sites.link("dc1", "dc2")
+
+        await manage(dc2, "POST", "operator/primary/follow", {"Datacenter": "dc1", "Force": True})
+        await sites.converged("dc2")
+
+        reply = await dc2.call("GET", "/v1/health/service/api?dc=dc1", None, {"X-Consul-Token": "agent"})
+        assert len(reply.json) == 1
+        tokens = dict(primary.tables.tokens.rows)
+        outbound = sites["dc2"].leader().parts.federation.outbound
+        await outbound.call("dc1", methods.PRIMARY_DNS_TOKEN, {"secret": str(uuid.uuid4())}, Caller())
+        assert dict(primary.tables.tokens.rows) == tokens
 
 
 async def test_local_agent_token_reads_other_catalogs_while_the_site_has_its_dns_token(tmp_path: Path) -> None:

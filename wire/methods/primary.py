@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, NotRequired, TypedDict
 
-from rostra.wire.methods import Method, NoArguments, ReadMethod
+from rostra.wire.methods import Done, Method, NoArguments, ReadMethod
 
 PromoteRequest = TypedDict("PromoteRequest", {"force": bool})
 
@@ -35,6 +35,10 @@ PRIMARY_FOLLOW = Method[FollowRequest, Following]("primary.follow")
 HandoverRequest = TypedDict("HandoverRequest", {"federation_id": str, "epoch": int, "index": int})
 #: Stop writes, and step down if the secondary has caught up. Returns True after stepping down.
 PRIMARY_HAND_OVER = Method[HandoverRequest, bool]("primary.hand-over")
+
+#: Called by a secondary at its primary, which creates the token of `server/federation/reads/site_dns_token.py`.
+DnsTokenRequest = TypedDict("DnsTokenRequest", {"secret": str})
+PRIMARY_DNS_TOKEN = Method[DnsTokenRequest, Done]("primary.dns-token")
 
 #: Called at the other secondaries by a site that was promoted without a handover. Returns True if they now follow it.
 Claim = TypedDict("Claim", {"federation_id": str, "epoch": int})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -52,12 +52,14 @@ class Follows:
         replication: Replication,
         succession: Succession,
         peers: Peers,
+        create_dns_token: Callable[[], Awaitable[None]],
     ) -> None:
         self._node = node
         self._connections = connections
         self._replication = replication
         self._succession = succession
         self._peers = peers
+        self._create_dns_token = create_dns_token
         self.table = method_table(handle(PRIMARY_FOLLOW, self._follow, operator_and_acl_write))
 
     async def _follow(self, peer: Peer, args: FollowRequest, caller: Caller | None) -> Following:
@@ -105,6 +107,7 @@ class Follows:
             if await self._has_changed_since(other, change):
                 other = await self._accept_late_writes(name, force=force)
                 needs_force = True
+        await self._create_dns_token()
         if not needs_force:
             return {"done": True, "epoch": primary.epoch, "lost": [], "sites": []}
         return await _reply(other, own_secondaries, is_done=True)

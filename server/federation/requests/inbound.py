@@ -141,6 +141,7 @@ QUERIES = frozenset(
 )
 #: The RPC methods that may cross a link, each with whether it is safe to repeat.
 METHODS: dict[str, bool] = {
+    primary.PRIMARY_DNS_TOKEN: True,
     primary.PRIMARY_HAND_OVER: False,
     primary.PRIMARY_POSITION: True,
     primary.PRIMARY_SWITCH: True,
