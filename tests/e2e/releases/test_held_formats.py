@@ -31,6 +31,8 @@ GATED = {
 }
 #: The fields that a held node does write, because the releases skip unknown keys of `proxies.json`.
 IGNORED = {"Wanted.handovers"}
+#: The keys of a definition that are accepted only if they are empty, and are never stored.
+NEVER_STORED = (".ai",)
 #: The present paths of the modules with a format marker, by their paths before 0.5.0.
 MOVED = {
     "runtime/data_directory.py": "runtime/storage/data_directory.py",
@@ -79,7 +81,8 @@ def released(version: str, tmp_path: Path) -> dict[str, str]:
 
 def test_release_knows_the_fields_of_registrations_and_configuration_entries(version: str, tmp_path: Path) -> None:
     known = json.loads(run_in(release(version, tmp_path), FIELDS))
-    assert ungated(set(json.loads(run_in({}, FIELDS))) - set(known) - IGNORED, version) == set()
+    stored = {name for name in json.loads(run_in({}, FIELDS)) if not name.endswith(NEVER_STORED)}
+    assert ungated(stored - set(known) - IGNORED, version) == set()
 
 
 def test_format_markers_are_those_of_the_release(version: str, released: dict[str, str]) -> None:
