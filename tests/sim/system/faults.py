@@ -20,6 +20,7 @@ FAULTS: dict[str, Callable[[Fault], None]] = {}
 WEIGHTED: list[str] = []
 #: An agent whose lease is older than this at a freeze is outside the promise of one lock holder.
 _LEASE_S = 10.0
+_FAULT_S_MAX = 80.0
 
 
 @dataclass
@@ -39,7 +40,9 @@ class Fault:
     @contextmanager
     def lasting(self, text: str) -> Iterator[None]:
         """Run the block, and then wait for a random duration, or until the run calms down."""
-        for_s = min(2 * 40 ** self.rng.random(), max(1.0, self.world.calm_at - kernel.now))
+        shortest_s = self.world.plan.fault_s_min
+        for_s = shortest_s * (_FAULT_S_MAX / shortest_s) ** self.rng.random()
+        for_s = min(for_s, max(1.0, self.world.calm_at - kernel.now))
         self.announce(f"{text}, for {for_s:.1f} s")
         yield
         sleep(for_s)

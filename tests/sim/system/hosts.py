@@ -60,7 +60,7 @@ class Host(Machine):
         self.troubled_at = 0.0
         self.excused_until = 0.0
         self.frozen_while_troubled_at = -math.inf
-        self.lost_power_at = -math.inf
+        self.power_losses = [-math.inf]
         self._write_back()
 
     def configure(self, settings: dict[str, Any]) -> None:
@@ -96,7 +96,7 @@ class Host(Machine):
 
     def lose_power(self, rng: random.Random) -> None:
         self.is_on = False
-        self.lost_power_at = kernel.now
+        self.power_losses.append(kernel.now)
         for process in list(self.processes):
             process.end(-signal.SIGKILL)
         self.disk.lose_power(rng)

@@ -37,6 +37,8 @@ class Plan:
     has_secondary: bool
     duration_s: float
     events: tuple[Event, ...]
+    #: The shortest duration of a fault. With a long one, the faults of an incident overlap.
+    fault_s_min: float = 2.0
     #: A regular expression for violations that are only counted, so that a known bug hides no others.
     known: str = ""
 
@@ -64,7 +66,8 @@ def draw(seed: int, faults: Sequence[str]) -> Plan:
         timed.append(Event(ACTION, rng.getrandbits(32), rng.uniform(0, duration_s)))
     events += sorted(timed, key=lambda event: event.at_s)
     numbered = tuple(replace(event, number=number) for number, event in enumerate(events, 1))
-    return Plan(seed, rng.choice((1, 3, 3, 3, 3, 3, 3, 3, 3, 4)), rng.random() < 0.35, duration_s, numbered)
+    servers = rng.choice((1, 3, 3, 3, 3, 3, 3, 3, 3, 4))
+    return Plan(seed, servers, rng.random() < 0.35, duration_s, numbered, fault_s_min=rng.choice((0.5, 2, 8, 25)))
 
 
 def every_route() -> Plan:

@@ -26,6 +26,7 @@ from tests.sim.system.workloads import changes
 from tests.sim.system.workloads.locks import TTL_S, Lock
 from tests.sim.system.workloads.registers import Registers, write_large_values
 from tests.sim.system.workloads.services import Service, look_up_services
+from tests.sim.system.workloads.sessions import abandon_sessions
 from tests.sim.system.world import PRIMARY, PROGRESS, SECONDARY, Record, World
 from tests.support.generated import requests, settings
 from tests.torture.promises import RECOVERED_S, Promise
@@ -104,7 +105,8 @@ class Run:
     def _add_workloads(self) -> None:
         world = self._world
         watched_key = changes.WatchedKey(world)
-        all_changes = [changes.Revocation(world), changes.Deny(world), changes.Deregistration(world), watched_key]
+        all_changes = [changes.Revocation(world), changes.Deny(world), changes.Deregistration(world)]
+        all_changes += [changes.Withdrawal(world), watched_key]
         for change in all_changes:
             world.operator.start_thread(partial(change.repeat, world.rng(change.name)))
         for host, service in zip(world.hosts, self._services):
@@ -116,6 +118,7 @@ class Run:
                 partial(watched_key.watch, host),
                 *(partial(change.probe, host, world.rng(change.name, host)) for change in all_changes),
             ]
+        world.operator.start_thread(partial(abandon_sessions, world, world.rng("sessions")))
         rng = world.rng("contenders")
         self._contend(self._lock, rng.sample(world.primary, 3))
         for prefix in ("job", "cron"):  # a lost lock stays closed for a time, and the next incident needs a holder

@@ -81,6 +81,7 @@ class World:
         network.machines["10.0.0.99"] = self.operator.machine
         #: What the product's log says about the servers.
         self.leaders: dict[str, Host] = {}
+        self.elected_at = -math.inf
         self.removed_servers: set[str] = set()
         self._have_connected: set[Host] = set()
         #: By the name of a session or a key: when an operator's action last named it.
@@ -221,6 +222,7 @@ class World:
         name = (re.search(r"(?:name|server|node)=(\w+)", values) or ["", ""])[1]
         if event == "leadership" and "mine=True" in values:
             self.leaders[host.site] = host
+            self.elected_at = kernel.now
         elif event == "connected to a server":
             self._have_connected.add(host)
         elif event.startswith("autopilot removed a dead server"):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from rostra.agent.config import SETTINGS, Config
@@ -52,6 +53,7 @@ EXCLUDED = {
     r"max_feature_level": "a held level has weaker promises, which the tests of upgrades check",
 }
 _FACTORS = (0.5, 2, 6)
+_AUTOMATIC_ACTIONS = (Path(__file__).parents[3] / "docs/reference/automatic-actions.md").read_text()
 
 
 def drawable() -> dict[str, tuple[Any, ...]]:
@@ -70,8 +72,10 @@ def excluded_because(key: str) -> str:
 
 def draw(rng: random.Random) -> tuple[str, Any]:
     """Return a key and a value. The product may still refuse the value, or its combination with others."""
-    key, values = rng.choice([item for item in drawable().items() if item[1]])
-    return key, rng.choice(values)
+    table = {key: values for key, values in drawable().items() if values}
+    governing = [key for key in table if _governs_automatic_action(key)]
+    key = rng.choice(rng.choice((list(table), list(table), governing)))
+    return key, rng.choice(table[key])
 
 
 def nested(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -84,6 +88,11 @@ def nested(settings: Mapping[str, Any]) -> dict[str, Any]:
             block = block.setdefault(name, {})
         block[last] = value
     return blocks
+
+
+def _governs_automatic_action(key: str) -> bool:
+    """Return whether the table of automatic actions names this setting. Those decide how failures are handled."""
+    return f"`{key}`" in _AUTOMATIC_ACTIONS
 
 
 def _derived(default: object, expects: str) -> tuple[Any, ...]:

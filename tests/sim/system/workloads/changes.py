@@ -10,12 +10,15 @@ from dataclasses import dataclass
 
 from tests.sim.system.client import Client, look_up
 from tests.sim.system.hosts import Host
+from tests.sim.system.kernel.disks import WRITEBACK_S
 from tests.sim.system.kernel.scheduler import kernel, sleep
 from tests.sim.system.world import PRIMARY, World
 from tests.torture.promises import CURRENT_S, Promise
 
 #: A probe asks whether the host *serves* outdated data, so one that waits is not judged.
 PROBE_TIMEOUT_S = 2.0
+#: For how long after an outage an agent waits for a failed TTL check to recover, before it updates the catalog.
+DOUBT_S = 30.0
 
 
 @dataclass
@@ -42,6 +45,10 @@ class Change:
         """Return whether the host evidently serves a state before this version."""
         raise NotImplementedError
 
+    def is_binding(self, version: Version, since: float) -> bool:
+        """Return whether a host that has been spared since that time must serve this version."""
+        return version.epoch == self._world.epoch
+
     def repeat(self, rng: random.Random) -> None:
         world = self._world
         for number in range(1, 250):
@@ -59,10 +66,15 @@ class Change:
         while True:
             sleep(rng.uniform(2, 6))
             began = kernel.now
-            if due := self._latest_before(began - CURRENT_S):
+            since = began - CURRENT_S
+            if versions := [one for one in self._versions if one.acknowledged_at < since and one.epoch % 2 == 0]:
+                due = rng.choice((versions[-1], versions[-1], rng.choice(versions)))  # an old object may come back
                 world.count("progress", f"probes of {self.name}")
-                is_late = self.is_outdated(client, due.number)
-                if is_late and due.epoch == world.epoch and world.is_spared(host, began - CURRENT_S):
+                if (
+                    self.is_outdated(client, due.number)
+                    and self.is_binding(due, since)
+                    and world.is_spared(host, since)
+                ):
                     detail = f"{host} ignores {self.name} {began - due.acknowledged_at:.1f} s after it was acknowledged"
                     world.violate(Promise.CURRENT.value, detail)
             if self._versions:
@@ -71,10 +83,6 @@ class Change:
     def warm_up(self, client: Client, number: int) -> None:
         """Use the object that this version will withdraw."""
         self.is_outdated(client, number)
-
-    def _latest_before(self, time: float) -> Version | None:
-        versions = (one for one in reversed(self._versions) if one.acknowledged_at < time and one.epoch % 2 == 0)
-        return next(versions, None)
 
 
 class Revocation(Change):
@@ -119,6 +127,44 @@ class Deregistration(Change):
 
     def is_outdated(self, client: Client, number: int) -> bool:
         return look_up(f"moving-{number}.service.{PRIMARY}.consul") == "192.0.2.1"
+
+
+class Withdrawal(Change):
+    """An agent deregisters an instance, or fails its check. The agent must then update the catalog."""
+
+    name = "the withdrawal of an instance at its agent"
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._hosts: dict[int, Host] = {}
+
+    def make(self, client: Client, number: int) -> bool:
+        if number + 1 not in self._hosts:  # a repetition could take effect after the withdrawal
+            self._hosts[number + 1] = client.host
+            service = {"Name": f"local-{number + 1}", "Check": {"TTL": "1h", "Status": "passing"}}
+            if client.put("/v1/agent/service/register", service).status != 200:
+                del self._hosts[number + 1]
+        if number not in self._hosts:
+            return True
+        path = f"service/deregister/local-{number}" if number % 2 else f"check/fail/service:local-{number}"
+        response = Client(self._hosts[number]).put(f"/v1/agent/{path}")
+        return response.status in (200, 404) or b"does not have associated TTL" in response.body
+
+    def is_outdated(self, client: Client, number: int) -> bool:
+        host = self._hosts.get(number)
+        return host is not None and look_up(f"local-{number}.service.{PRIMARY}.consul") == host.address
+
+    def is_binding(self, version: Version, since: float) -> bool:
+        world = self._world
+        host = self._hosts[version.number]
+        if host.disk.has_failed or world.restored_at > since:
+            return False
+        if version.number % 2:
+            return world.is_spared(host, since)
+        # As in Consul, the status of a TTL check is not synced.
+        if any(0 < at - version.acknowledged_at < WRITEBACK_S for at in host.power_losses):
+            return False
+        return world.is_spared(host, since - DOUBT_S)
 
 
 class WatchedKey(Change):

@@ -11,7 +11,7 @@ from tests.sim.system.hosts import Host
 from tests.sim.system.kernel.scheduler import kernel, sleep
 from tests.sim.system.world import PRIMARY, World
 from tests.torture import checker
-from tests.torture.history import DEFAULT, DONE, NEVER, NOT_DONE, PUT, READ, STALE, UNKNOWN, History, Op
+from tests.torture.history import CAS, DEFAULT, DONE, NEVER, NOT_DONE, PUT, READ, STALE, UNKNOWN, History, Op
 from tests.torture.promises import CURRENT_S, Promise
 
 KEYS = 2
@@ -22,6 +22,8 @@ class Registers:
         self._world = world
         self._history = History()
         self._values = itertools.count(1)
+        #: By key: the result of the latest read.
+        self._latest: dict[str, Op] = {}
 
     def use(self, host: Host, rng: random.Random, pause_s: float) -> None:
         client = Client(host)
@@ -29,17 +31,25 @@ class Registers:
             sleep(rng.expovariate(1 / pause_s))
             key = f"register/{self._world.epoch}/{rng.randrange(KEYS)}"
             if rng.random() < 0.4:
-                self.write(client, key)
+                self.write(client, key, rng.choice((None, self._latest.get(key))))
             self.read(client, key, rng.choice(("", "", "&consistent", "&stale")))
 
-    def write(self, client: Client, key: str) -> bool:
+    def write(self, client: Client, key: str, replaced: Op | None = None) -> bool:
+        """Write a new value, with a check-and-set if it must replace the result of a read."""
         op = Op(PUT, key, _now_ns(), value=str(next(self._values)), client=client.host.name)
+        condition = ""
+        if replaced is not None:
+            op.kind = CAS
+            op.expected = replaced.value
+            condition = f"&cas={replaced.version}"
         self._history.begin(op)
-        response = client.put(f"/v1/kv/{key}?dc={PRIMARY}", op.value.encode())
+        response = client.put(f"/v1/kv/{key}?dc={PRIMARY}{condition}", op.value.encode())
+        if not self._is_judged(key):
+            return response.is_true
         if response.is_true:
             self._world.count("progress", "acknowledged writes")
             self._history.end(op, DONE, _now_ns())
-        elif response.status in (REFUSED, 403, 429) or response.body == b"No cluster leader":
+        elif response.status in (REFUSED, 200, 403, 429) or response.body == b"No cluster leader":
             self._history.end(op, NOT_DONE, _now_ns())
         return response.is_true
 
@@ -58,8 +68,11 @@ class Registers:
             return False
         is_offline = response.headers.get("x-consul-knownleader") == "false"
         op.mode = STALE if mode == "&stale" or is_offline else DEFAULT
-        op.value = base64.b64decode(response.json[0]["Value"]).decode() if response.status == 200 else None
-        if key.startswith(f"register/{world.epoch}/") and world.epoch % 2 == 0:  # no restore has intervened
+        if response.status == 200:
+            op.value = base64.b64decode(response.json[0]["Value"]).decode()
+            op.version = response.json[0]["ModifyIndex"]
+        if self._is_judged(key):
+            self._latest[key] = op
             self._history.begin(op)
             self._history.end(op, DONE, _now_ns())
         return True
@@ -76,6 +89,11 @@ class Registers:
                 near = [op for op in relevant if op.call <= violation.op.end and op.end != NEVER][-6:]
                 detail = f"{key}: {violation.reason}: {violation.op}\n" + "\n".join(map(str, near))
                 self._world.violate(Promise.DURABLE.value, detail)
+
+    def _is_judged(self, key: str) -> bool:
+        """Return whether no restore has intervened since the key was first used."""
+        epoch = self._world.epoch
+        return key.startswith(f"register/{epoch}/") and epoch % 2 == 0
 
 
 def write_large_values(host: Host, rng: random.Random) -> None:

@@ -16,6 +16,8 @@ from tests.torture.promises import CURRENT_S, Promise
 PORT = 9000
 #: The time that a service needs to be back in DNS: its check's interval and threshold, and the agent's return.
 RETURN_S = 45.0
+#: The time that the servers need to notice a dead host, even if the health guard delays it.
+DEAD_S = 20.0
 
 
 class Service:
@@ -44,7 +46,7 @@ class Service:
 
     def keep(self, rng: random.Random) -> None:
         client = Client(self.host)
-        if self._ttl_s and self.host.lost_power_at < self._passed_at + WRITEBACK_S:
+        if self._ttl_s and self.host.power_losses[-1] < self._passed_at + WRITEBACK_S:
             self._passes_until = -math.inf  # as in Consul, the status of a TTL check is not synced
         while True:
             if kernel.now > self._passes_until:
@@ -72,6 +74,10 @@ class Service:
         if answer != self.host.address and is_passing and is_spared:
             excuse = "a restore" if world.restored_at > began - CURRENT_S else ""
             world.violate(Promise.AVAILABLE.value, f"a lookup of {self.name} at {source} got {answer}", excuse=excuse)
+        is_dead = not self.host.is_on and self.host.power_losses[-1] < began - DEAD_S
+        is_known = source.site == self.host.site and max(world.restored_at, world.elected_at) < began - DEAD_S
+        if answer == self.host.address and is_dead and is_known and world.is_spared(source, began - DEAD_S):
+            world.violate(Promise.CURRENT.value, f"{source} still finds {self.name}, whose host is off")
 
     def _look_up(self) -> str:
         return look_up(f"{self.name}.service.{self.host.site}.consul")
