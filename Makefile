@@ -42,6 +42,9 @@ test-all:  ## Run every test except the lab, or resume that run; needs root and 
 lab:  ## Run the tests with Ansible and systemd hosts in the same way
 	@bash .ci/run install lab
 
+repeat:  ## Run each end-to-end test that differs from BASE=origin/main RUNS=20 times under load; needs root
+	@bash .ci/run install repeat
+
 cost: venv  ## Count the calls of ordinary requests, and compare them with their budgets
 	@$(VENV)/bin/python -m bench.cost
 

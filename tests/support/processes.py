@@ -436,6 +436,16 @@ class Agent:
     def dig(self, *question: str, tcp: bool = False) -> list[str]:
         return dns_client.records(self.host, self.ports.dns, *question, tcp=tcp)
 
+    def wait_until_started(self) -> None:
+        """Wait until the HTTP port accepts connections, or the process has exited."""
+
+        def has_started() -> bool:
+            if self.process.popen.poll() is None:
+                socket.create_connection((self.host, self.ports.http), timeout=1).close()
+            return True
+
+        eventually(f"{self.name} listens", has_started, 30)
+
     def answers(self) -> bool:
         """Return whether the agent knows a leader. Raises AssertionError if the process has exited."""
         assert self.process.popen.poll() is None, f"{self.name} ended: {self.process.log}"
@@ -493,8 +503,9 @@ class Processes:
         data_dir: Path | None = None,
         preexec_fn: Callable[[], None] | None = None,
         env: Mapping[str, str] | None = None,
+        wait: bool = True,
     ) -> Agent:
-        """Start `rostra agent FLAGS` on an address and ports of its own; it need not answer yet."""
+        """Start `rostra agent FLAGS` on its own address and ports. With `wait`, return once it listens or exits."""
         host = host or new_host()
         ports = ports or Ports.free(host)
         argv = ["agent", *flags, f"-node={name}", f"-bind={host}", f"-client={host}", *ports.flags]
@@ -510,7 +521,10 @@ class Processes:
             self._started.append(process)
         else:
             process = self.start(command, env=env, preexec_fn=preexec_fn)
-        return Agent(name, host, ports, process, argv, data_dir, whole_env)
+        agent = Agent(name, host, ports, process, argv, data_dir, whole_env)
+        if wait:
+            agent.wait_until_started()
+        return agent
 
     def dev(self, name: str = "dev", *flags: str, host: str = "", ports: Ports | None = None) -> Agent:
         """A `-dev` agent whose node is registered and passing."""
@@ -528,9 +542,11 @@ class Processes:
             eventually("the server is ready", agent.is_registered, 15)
         return agent
 
-    def restart(self, agent: Agent) -> Agent:
-        """The same agent again, with the same flags."""
+    def restart(self, agent: Agent, *, wait: bool = True) -> Agent:
+        """Start the same agent again, with the same flags. With `wait`, return once it listens or exits."""
         agent.process = self.start([*ROSTRA, *agent.argv])
+        if wait:
+            agent.wait_until_started()
         return agent
 
     def rostra(self, *words: str, timeout_s: float = 20.0, **env: str) -> Done:
@@ -614,7 +630,7 @@ class ProcessCluster:
         self.agents: dict[str, Agent] = {}
 
     def start(self, *names: str, env: Mapping[str, str] | None = None, flags: Sequence[str] = ()) -> None:
-        """Start (again) all or these; they need not answer yet. `env`: of another version, see `releases.py`."""
+        """Start all or these nodes, and wait until they listen. `env` selects another version; see `releases.py`."""
         for name in names or self.hosts:
             role = ["-server", f"-bootstrap-expect={len(self.server_names)}"] if name in self.server_names else []
             self.agents[name] = self._processes.agent(
@@ -626,7 +642,10 @@ class ProcessCluster:
                 ports=self.ports,
                 data_dir=self._processes.directory / name,
                 env=env,
+                wait=False,
             )
+        for name in names or self.hosts:
+            self.agents[name].wait_until_started()
 
     def wait_until_healthy(self, within_s: float = 25.0) -> None:
         """Until every agent answers and sees everyone alive and passing."""

@@ -22,8 +22,6 @@ from tests.tiers.results import Result, read_collected, read_results
 from tests.tiers.runner import PYTEST, Runner
 from tests.tiers.times import Times, cpu_table
 
-RECORDS = Path("tests/tiers")
-
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tiers", description=__doc__)
@@ -61,9 +59,9 @@ def run_quick(paths: list[str], logs: Path) -> int:
 def run_in_batches(suite: Suite, paths: list[str], logs: Path) -> int:
     started = time.monotonic()
     counts = _collect(suite, paths, logs)
-    progress = Progress(RECORDS / f"progress-{suite.name}.json", Path.cwd())
-    is_resumed = suite.resumes and progress.file.exists()
-    keeps_progress = is_resumed or (suite.resumes and not paths)
+    progress = Progress(logs / "progress.json", Path.cwd())
+    is_resumed = suite.is_release and progress.file.exists()
+    keeps_progress = is_resumed or (suite.is_release and not paths)
     results: dict[Group, Result] = {}
     if is_resumed and not paths:
         results = {group: result for group in counts if (result := progress.passed(group))}
@@ -82,14 +80,23 @@ def run_in_batches(suite: Suite, paths: list[str], logs: Path) -> int:
 
     failed = sorted({test for result in results.values() for test in result.failed})
     not_run = len(counts) - len(results)
-    has_passed = not failed and not not_run
+    flaky = sorted({test for result in results.values() for test in result.flaky})
+    has_passed = not failed and not not_run and not (flaky and suite.is_release)
     _report_times(suite, results, logs, is_complete=has_passed and not paths)
     elapsed_s = time.monotonic() - started + (0 if paths else progress.earlier_s)
     for test in failed:
         print(f"FAILED {test}")
+    for test in flaky:
+        print(f"FLAKY {test}")
+    if flaky:
+        print(
+            f"A flaky test has failed, and then passed alone. Find the cause before a release; see the logs in {logs}."
+        )
     tests = sum(counts[group] for group in results)
     skipped = sum(result.skipped for result in results.values())
-    print(f"{tests} tests in {elapsed_s / 60:.0f} minutes: {len(failed)} failed, {skipped} skipped.")
+    print(
+        f"{tests} tests in {elapsed_s / 60:.0f} minutes: {len(failed)} failed, {len(flaky)} flaky, {skipped} skipped."
+    )
     if not_run:
         print(f"The run was interrupted. Groups that have not run: {not_run}.")
     if keeps_progress:
@@ -127,11 +134,11 @@ def _conclude(suite: Suite, progress: Progress, *, is_complete: bool) -> None:
         progress.file.unlink(missing_ok=True)
         print(f"`{suite.command}` is complete. The next run starts again.")
     else:
-        print(f"`{suite.command}` resumes this run. To resume it on another machine, commit {progress.file}.")
+        print(f"`{suite.command}` resumes this run.")
 
 
 def _recorded_times(suite: Suite) -> Path:
-    return RECORDS / "times" / f"{suite.name}.json"
+    return Path("tests/tiers/times", f"{suite.name}.json")
 
 
 if __name__ == "__main__":

@@ -19,12 +19,16 @@ IDLE_CORES_MIN = 0.3
 class Batch(NamedTuple):
     groups: tuple[Group, ...]
     expected_s: float
+    #: Whether its only group has failed before.
+    is_repeat: bool = False
 
     @property
     def is_alone(self) -> bool:
-        return self.groups[0].is_alone
+        return self.is_repeat or self.groups[0].is_alone
 
     def __str__(self) -> str:
+        if self.is_repeat:
+            return f"{self.groups[0]}, repeated"
         others = len(self.groups) - 1
         return f"{self.groups[0]} and {others} more" if others else str(self.groups[0])
 

@@ -11,7 +11,8 @@ class Suite(NamedTuple):
     name: str
     command: str
     markers: str
-    resumes: bool = False
+    #: A run of the release tier can be resumed, and is not complete while a test is flaky.
+    is_release: bool = False
     batches_per_core_max: int = 3
 
 
@@ -21,8 +22,8 @@ SUITES = {
     for suite in (
         QUICK,
         Suite("slow", ".ci/run slow", f"not long and not ({_QUICK})"),
-        Suite("all", "make test-all", "not lab", resumes=True),
-        Suite("lab", "make lab", "lab", resumes=True, batches_per_core_max=2),  # even idle hosts need CPU time
+        Suite("all", "make test-all", "not lab", is_release=True),
+        Suite("lab", "make lab", "lab", is_release=True, batches_per_core_max=2),  # even idle hosts need CPU time
     )
 }
 

@@ -1,4 +1,4 @@
-"""The groups that an unfinished run of the release tier has passed, in a file that can be committed.
+"""The groups that an unfinished run of the release tier has passed.
 
 A pass counts until the group's own file changes. Other changes are listed, and a person decides what to repeat.
 """
@@ -34,7 +34,7 @@ class Progress:
         return Result(seconds=float(times[0]), cpu_s=float(times[1]))
 
     def add(self, group: Group, result: Result) -> None:
-        if result.failed:
+        if result.failed or result.flaky:
             self.forget(group)
         else:
             self._passed[str(group)] = f"{self._digest(group)} {result.seconds:.1f} {result.cpu_s:.1f}"

@@ -26,6 +26,8 @@ class Result:
     finished: int = 0  # tests, whatever their outcome
     skipped: int = 0
     failed: list[str] = field(default_factory=list)
+    #: The tests that failed only in the group's first run.
+    flaky: list[str] = field(default_factory=list)
     seconds: float = 0.0
     cpu_s: float = 0.0
 

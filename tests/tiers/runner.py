@@ -1,4 +1,7 @@
-"""Runs batches of tests in pytest processes, as many at a time as keep the cores busy."""
+"""Runs batches of tests in pytest processes, as many at a time as keep the cores busy.
+
+A group that fails is repeated once, alone, after all others.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ _PRINTED_CHARS_MAX = 60_000
 
 
 class Runner:
-    """`counts` has the number of tests in each group. `on_result` is called for each group that has ended."""
+    """`counts` has the number of tests in each group. `on_result` is called whenever a run of a group has ended."""
 
     def __init__(
         self, suite: Suite, counts: Mapping[Group, int], logs: Path, on_result: Callable[[Group, Result], None]
@@ -35,6 +38,7 @@ class Runner:
         self._on_result = on_result
         self._waiting: deque[Batch] = deque()
         self._running: list[_Process] = []
+        self._first_failures: dict[Group, list[str]] = {}
         self._started = time.monotonic()
         self._ended = 0
         self._ended_s = 0.0
@@ -66,6 +70,11 @@ class Runner:
         for group, result in results.items():
             if not result.failed and (result.finished < self._counts[group] or not is_explained):
                 result.failed.append(f"{group}: pytest ended with status {status} after {result.finished} tests")
+            if process.batch.is_repeat:
+                result.flaky = [] if result.failed else self._first_failures[group]
+            elif result.failed:
+                self._first_failures[group] = result.failed
+                self._waiting.append(Batch((group,), result.seconds, is_repeat=True))
             self._on_result(group, result)
         has_failed = any(result.failed for result in results.values())
         if has_failed:
@@ -88,19 +97,21 @@ class Runner:
         for process in self._running:
             process.pytest.wait()
             for group, result in read_results(process.results).items():
-                if result.failed or result.finished == self._counts[group]:
+                if not process.batch.is_repeat and (result.failed or result.finished == self._counts[group]):
                     self._on_result(group, result)
 
 
 class _Process:
     def __init__(self, batch: Batch, markers: str, logs: Path) -> None:
         self.batch = batch
-        name = batch.groups[0].path.removesuffix(".py").replace("/", "-") + "-alone" * batch.is_alone
+        first = batch.groups[0]
+        name = first.path.removesuffix(".py").replace("/", "-") + "-alone" * first.is_alone
+        name += "-repeated" * batch.is_repeat
         self.log = logs / f"{name}.log"
         self.results = logs / f"{name}.jsonl"
         self.results.unlink(missing_ok=True)
         self._started = time.monotonic()
-        selection = f"({markers}) and {'' if batch.is_alone else 'not '}alone"
+        selection = f"({markers}) and {'' if first.is_alone else 'not '}alone"
         flags = ["-q", "--durations=10", "-p", "no:xdist", "-m", selection, f"--results={self.results}"]
         with self.log.open("w") as log:
             # Linux divides CPU time among sessions, so a batch with many processes does not starve the others.

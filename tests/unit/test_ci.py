@@ -53,13 +53,13 @@ def test_skipped_tests_and_modules_are_listed_for_another_run(tmp_path: Path) ->
     assert (tmp_path / "build/skipped").read_text() == "test_b.py\ntest_a.py::test_skips\n"
 
 
-def run_ci(checkout: Path, *stages: str, failing: str) -> Done:
+def run_ci(checkout: Path, *stages: str, failing: str, output: str = "") -> Done:
     """Run `.ci/run` in a checkout whose commands only fail if they match the regular expression `failing`."""
     python_programs = (".venv-full/bin/python", ".venv-full/bin/pytest")
     for name in (".ci/install", ".ci/demo-on-python", ".ci/as-new-user", "bin/make", *python_programs):
         program = checkout / name
         program.parent.mkdir(parents=True, exist_ok=True)
-        program.write_text(f'#!/bin/sh\n! echo {program.name} "$@" | grep -Ex "{failing}"\n')
+        program.write_text(f'#!/bin/sh\necho {output}\n! echo {program.name} "$@" | grep -Ex "{failing}"\n')
         program.chmod(0o755)
     script = shutil.copy(REPO / ".ci/run", checkout / ".ci")
     return run(["bash", script, *stages], env={"PATH": f"{checkout}/bin:{os.environ['PATH']}"})
@@ -93,6 +93,13 @@ def test_one_stage_runs_alone(tmp_path: Path) -> None:
 
     assert done.status == 0
     assert summary(done) == {"slow": "ok"}
+
+
+def test_summary_names_flaky_tests(tmp_path: Path) -> None:
+    done = run_ci(tmp_path, "slow", failing="", output="FLAKY test_a.py::test_b")
+
+    assert done.status == 0
+    assert "FLAKY test_a.py::test_b" in done.out.partition("== summary")[2]
 
 
 def test_unknown_stage_is_refused(tmp_path: Path) -> None:

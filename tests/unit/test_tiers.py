@@ -27,6 +27,9 @@ def note(request):
         print(name, file=file)
     if os.path.exists(name + ".crashes"):
         os._exit(0)
+    if os.path.exists(name + ".fails-once"):
+        os.remove(name + ".fails-once")
+        pytest.fail("it fails once")
     assert not os.path.exists(name + ".fails")
 
 def test_ordinary():
@@ -97,15 +100,14 @@ def test_table_flags_only_a_directory_that_has_grown():
 class Project:
     def __init__(self, root):
         self.root = root
-        self.progress = root / "tests/tiers/progress-all.json"
-        self.progress.parent.mkdir(parents=True)
-        self.write("pytest.ini", "[pytest]\nmarkers =\n alone\n long")
+        self.progress = root / "build/tests/all/progress.json"
+        self.write("pytest.ini", "[pytest]\nmarkers =\n alone\n long\n slow")
         self.write("tests/part/test_a.py", TESTS + ALONE_TEST)
         self.write("tests/part/test_b.py", TESTS)
         self.write("product/code.py", "")
 
     def write(self, name, text):
-        (self.root / name).parent.mkdir(exist_ok=True)
+        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
         (self.root / name).write_text(text)
 
     def commit(self):
@@ -113,12 +115,15 @@ class Project:
             identity = ["-c", "user.name=Test", "-c", "user.email=test@example.com"]
             subprocess.run(["git", *identity, *words], cwd=self.root, check=True, capture_output=True)
 
-    def run(self, *paths):
-        """Return the result of `make test-all`, and the tests that it has run."""
+    def run(self, *paths, suite="all"):
+        """Return the result of a suite, and the tests that it has run."""
+        return self.run_module("tests.tiers", suite, *paths)
+
+    def run_module(self, *arguments):
         self.write("ran", "")
         env = {"PYTHONPATH": str(REPO), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "tests.tiers.results"}
         env["PATH"] = os.environ["PATH"]
-        done = run([sys.executable, "-m", "tests.tiers", "all", *paths], env=env, cwd=self.root, timeout_s=60)
+        done = run([sys.executable, "-m", *arguments], env=env, cwd=self.root, timeout_s=60)
         return done, (self.root / "ran").read_text().split()
 
 
@@ -135,9 +140,9 @@ def test_run_resumes_after_a_commit_and_starts_again_once_it_is_complete(project
     done, ran = project.run()
 
     assert done.status == 1
-    assert ran == ["test_a_ordinary", "test_b_ordinary", "test_a_alone"]
+    assert ran == ["test_a_ordinary", "test_b_ordinary", "test_a_alone", "test_b_ordinary"]
     assert "FAILED tests/part/test_b.py::test_ordinary" in done.out.partition("CPU seconds")[2]
-    assert re.search(r"1 of 2, +\d+ min, about +\d+ left", done.out)
+    assert re.search(r"1 of 3, +\d+ min, about +\d+ left", done.out)
     assert float(json.loads(project.progress.read_text())["passed"]["tests/part/test_a.py"].split()[2]) >= 0.1
 
     (project.root / "test_b_ordinary.fails").unlink()
@@ -158,10 +163,42 @@ def test_pass_no_longer_counts_after_a_later_failure_or_a_change_of_its_file(pro
     done, _ = project.run()
     assert "FAILED tests/part/test_a.py (alone): pytest ended with status 0 after 0 tests" in done.out
     project.write("test_b_ordinary.fails", "")
-    assert project.run("tests/part/test_b.py")[1] == ["test_b_ordinary"]
+    assert project.run("tests/part/test_b.py")[1] == ["test_b_ordinary"] * 2
     project.write("tests/part/test_a.py", TESTS)
 
     done, ran = project.run()
 
     assert done.status == 1
-    assert ran == ["test_a_ordinary", "test_b_ordinary"]
+    assert ran == ["test_a_ordinary", "test_b_ordinary", "test_b_ordinary"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("suite", "status"), [("slow", 0), ("all", 1)])
+def test_flaky_test_is_named_and_permits_a_merge_but_no_release(project, suite, status):
+    project.write("tests/part/test_b.py", f"{TESTS}pytestmark = pytest.mark.slow\n")
+    project.write("test_b_ordinary.fails-once", "")
+
+    done, ran = project.run("tests/part/test_b.py", suite=suite)
+
+    assert done.status == status
+    assert ran == ["test_b_ordinary"] * 2
+    assert "\nFLAKY tests/part/test_b.py::test_ordinary\n" in done.out
+    logs = project.root / "build/tests" / suite
+    assert "it fails once" in (logs / "tests-part-test_b.log").read_text()
+    assert "1 passed" in (logs / "tests-part-test_b-repeated.log").read_text()
+
+
+@pytest.mark.slow
+def test_only_new_and_changed_end_to_end_tests_are_repeated(project):
+    project.write("tests/e2e/test_old.py", f"{TESTS}def test_edited():\n    pass\n")
+    project.commit()
+    project.write("tests/e2e/test_old.py", f"{TESTS}def test_edited():\n    assert True\n")
+    project.write("tests/e2e/test_new.py", TESTS + ALONE_TEST)
+    project.write("tests/unit/test_unit.py", TESTS)
+    project.write("test_new_alone.fails-once", "")
+
+    done, ran = project.run_module("tests.tiers.repeat", "--base=HEAD", "--runs=2")
+
+    assert sorted(ran) == sorted(["test_old_edited", "test_new_ordinary", "test_new_alone"] * 2)
+    assert done.status == 1
+    assert "FAILED tests/e2e/test_new.py::test_alone in 1 of 2 runs" in done.out

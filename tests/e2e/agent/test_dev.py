@@ -118,7 +118,7 @@ def test_ctrl_c_to_the_process_group_shuts_down_cleanly(processes: Processes) ->
 @pytest.mark.long
 def test_signal_during_startup_leaves_nothing_behind(processes: Processes, number: int) -> None:
     for delay_s in (0.0, 0.08, 0.16, 0.3):
-        agent = processes.agent("early", "-dev")
+        agent = processes.agent("early", "-dev", wait=False)
         # Before that, Ctrl-C is Python's: it prints where it was, or even loses the signal and goes on.
         eventually("our program runs", partial(_has_loaded_a_library, agent.process.pid))
         with pytest.raises(subprocess.TimeoutExpired):
