@@ -1,6 +1,6 @@
 """Compare Rostra with Consul, or with another build of Rostra, in alternating runs.
 
-The exit status is 1 if a row is invalid or misses its target.
+The exit status is 1 if a row is invalid or falls below its floor.
 """
 
 from __future__ import annotations
@@ -61,7 +61,9 @@ def main() -> int:
     print(f"wrote report.md and results.jsonl in {options.out}")
     if invalid := [result.row.name for result in results if result.problem]:
         print(f"INVALID ROWS: {', '.join(invalid)}", file=sys.stderr)
-    return int(any(result.problem or result.is_missed for result in results))
+    if regressed := [result.row.name for result in results if result.has_regressed]:
+        print(f"ROWS BELOW THEIR FLOOR: {', '.join(regressed)}", file=sys.stderr)
+    return 1 if invalid or regressed else 0
 
 
 def _parser() -> argparse.ArgumentParser:

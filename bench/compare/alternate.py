@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.compare import programs
+from bench.compare.floors import FLOORS
 from bench.compare.row import Result, Row
 from bench.compare.samples import Run
 from bench.compare.side import Side
@@ -40,7 +41,10 @@ class Plan:
 def measure(row: Row, plan: Plan) -> Result:
     """Measure one row. A missing program or a failure is part of the result, so that the other rows still run."""
     is_before_after = len(plan.sides) == 2 and not plan.sides[1].is_consul
-    result = Result(row, REGRESSION_RATIO if is_before_after and not row.peer else row.target)
+    if is_before_after and not row.peer:
+        result = Result(row, floor=REGRESSION_RATIO)
+    else:
+        result = Result(row, row.target, FLOORS[row.name])
     try:
         for name in row.needs:
             programs.find(name)

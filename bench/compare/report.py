@@ -19,14 +19,16 @@ def progress(result: Result) -> str:
         f"{side} {_value(samples, result.row.unit)} (p99 {_p99(samples)} ms, CPU {_cpu(samples)} µs)"
         for side, samples in result.samples.items()
     ]
-    ratios = f"  ratio {_ratio(result)}  {_target(result)}" if result.ratios else ""
-    return f"{result.row.name:<28}{'  '.join(sides)}{ratios}".rstrip()
+    ratios = f"  ratio {_ratio(result)}  floor {_floor(result)}" if result.ratios else ""
+    target = f"  target {_target(result)}" if result.ratios and result.target else ""
+    return f"{result.row.name:<28}{'  '.join(sides)}{ratios}{target}"
 
 
 def json_line(result: Result) -> str:
     row = result.row
     samples = {side: [asdict(sample) for sample in samples] for side, samples in result.samples.items()}
     about = {"row": row.name, "title": row.title, "unit": row.unit, "ratio": result.ratio, "target": result.target}
+    about["floor"] = result.floor
     return json.dumps(about | {"skipped": result.skipped, "invalid": result.problem, "samples": samples})
 
 
@@ -40,7 +42,7 @@ def markdown(results: Sequence[Result], sides: Sequence[str]) -> str:
 
 
 def _table(results: Sequence[Result], sides: Sequence[str]) -> str:
-    header = ["Measurement", *sides, "Ratio (range)", "Target", "p99, ms", "CPU per request, µs"]
+    header = ["Measurement", *sides, "Ratio (range)", "Floor", "Target", "p99, ms", "CPU per request, µs"]
     lines = [header, ["---"] * len(header)]
     for result in results:
         cells = [f"**{note}**"] if (note := _note(result)) else _cells(result)
@@ -54,7 +56,8 @@ def _cells(result: Result) -> list[str]:
     if result.ratio and min(result.ratio, 1 / result.ratio) < REGRESSION_RATIO:
         better = 0 if result.ratio >= 1 else 1
         values[better] = f"**{values[better]}**"
-    return [*values, _ratio(result), _target(result), " / ".join(map(_p99, sides)), " / ".join(map(_cpu, sides))]
+    details = [" / ".join(map(_p99, sides)), " / ".join(map(_cpu, sides))]
+    return [*values, _ratio(result), _floor(result), _target(result), *details]
 
 
 def _note(result: Result) -> str:
@@ -88,10 +91,14 @@ def _ratio(result: Result) -> str:
     return _median(ratios) + spread
 
 
+def _floor(result: Result) -> str:
+    return f"{result.floor:g}{', REGRESSED' if result.has_regressed else ''}"
+
+
 def _target(result: Result) -> str:
     if result.target is None:
         return ""
-    return f"{result.target:g}{', MISSED' if result.is_missed else ''}"
+    return f"{result.target:g}{', not reached' if result.is_missed else ''}"
 
 
 def _median(values: Iterable[float | None]) -> str:

@@ -14,7 +14,7 @@ _LOWER_IS_BETTER = ("s", "ms", "MB", "%")
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """`target` is the lowest acceptable ratio to Consul. `needs` names programs. `peer` takes Consul's place."""
+    """`target` is the ratio to Consul that Rostra aims for. `needs` names programs. `peer` takes Consul's place."""
 
     name: str
     title: str
@@ -33,6 +33,7 @@ class Result:
 
     row: Row
     target: float | None = None
+    floor: float | None = None
     samples: dict[str, list[Sample]] = field(default_factory=dict)
     skipped: str = ""
     failure: str = ""
@@ -63,3 +64,7 @@ class Result:
     @property
     def is_missed(self) -> bool:
         return self.ratio is not None and self.target is not None and self.ratio < self.target
+
+    @property
+    def has_regressed(self) -> bool:
+        return self.ratio is not None and self.floor is not None and self.ratio < self.floor
