@@ -308,7 +308,9 @@ class StoredWatch(WatchedRows[Any]):
 
     def _report_missing(self) -> None:
         records = self.file.records
-        if records and not any(key.token_hash == self.key.token_hash for key in records):
+        hashes = {key.token_hash for key in records}
+        is_stored_for_other = any(self.key._replace(token_hash=other) in records for other in hashes)
+        if is_stored_for_other and self.key.token_hash not in hashes:
             problem = f"the results in {self.file.path} cannot be used, because they were read with another ACL token"
             remedy = f"Set the previous token again, or bring the servers back. {REPLACED}"
             conditions.report(self._owner.part, problem, remedy, for_s=PROBLEM_S)

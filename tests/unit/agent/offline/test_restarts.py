@@ -14,6 +14,7 @@ from rostra.runtime.observability import conditions
 from rostra.runtime.storage.data_directory import DataDirectory
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.discovery.health import ServiceInstances
+from rostra.server.state.federation.link import Links
 from rostra.server.state.mesh.intention import IntentionsFor, SetIntention
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NoLeader, RostraError
@@ -121,6 +122,19 @@ async def test_an_old_or_foreign_state_is_ignored_and_reported(tmp_path, servers
         assert await host.lookup("db") is None
         assert not host.offline.mesh.live(IntentionsFor("web"), token=host.tokens.default).is_ready
         await eventually(lambda: problem in problems())
+
+
+async def test_results_that_need_no_token_are_not_taken_for_those_of_another_token(tmp_path, servers):
+    async with running(tmp_path, servers, token="own") as host:
+        links = host.offline.dns.live(Links())
+        links.on_change(lambda: None)
+        assert await links.ready(5)
+    servers.disconnect()
+    async with running(tmp_path, servers, token="own") as host:
+        assert host.offline.dns.has_record(Links())
+        assert await host.lookup("db") is None
+        host.offline.dns.refresh()
+        assert "another ACL token" not in problems()
 
 
 async def test_a_damaged_file_does_not_affect_the_others(tmp_path, servers):
