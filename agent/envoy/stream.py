@@ -32,7 +32,7 @@ from rostra.agent.xds.filters import executable_memory, jwt, older_connections, 
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.session import Encoded, Session, Update
 from rostra.agent.xds.shapes import KINDS, LISTENERS, ROUTES, SECRETS, Compiled, Key
-from rostra.agent.xds.upstreams.host_names import Answers, HostNames, have_changed, unresolved
+from rostra.agent.xds.upstreams.host_names import Answers, HostNames, have_changed, resolve_listeners, unresolved
 from rostra.mesh.gateways import MESH, TERMINATING
 from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.tasks import wait_at_most
@@ -96,7 +96,7 @@ class Fed:
     ) -> tuple[Compiled, dict[Key, Encoded | None]]:
         """Compile the xDS resources; return them and the encoded changes. Runs in a worker thread."""
         compiled = self._compiler.compile(view.snapshot, view.traffic, drains=drains)
-        self.answers = host_names.resolve(compiled) if host_names else {}
+        self.answers = host_names.resolve(compiled) if host_names else resolve_listeners(compiled)
         before = self.compiled.resources if self.compiled else {}
         changes: dict[Key, Encoded | None] = dict.fromkeys(before.keys() - compiled.resources.keys())
         unfit = {key: why for key, why in self.unfit.items() if before.get(key) == compiled.resources.get(key)}

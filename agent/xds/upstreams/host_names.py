@@ -2,7 +2,8 @@
 
 Envoy's own resolver uses one address family of a name, forgets the addresses whenever the cluster changes, and cannot
 apply `check_targets`. So a cluster is sent only after the first lookup of its names. An Envoy that was started by
-hand resolves all names itself, because it may be in a container with other name servers.
+hand resolves all names itself, because it may be in a container with other name servers. No Envoy resolves the
+address of a listener, so the agent does that for all of them.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from rostra.agent.xds.shapes import CLUSTERS, Compiled
+from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, Compiled
 from rostra.agent.xds.upstreams import clusters
 from rostra.mesh.fields import Json
 from rostra.runtime.caches.limited_map import LimitedMap
@@ -57,6 +58,7 @@ class HostNames:
         for key, cluster in named.items():
             if all(host in allowed for host in _hosts(cluster)):
                 compiled.resources[key] = clusters.with_addresses(cluster, allowed, compiled.alternatives.get(key[1]))
+        answers |= resolve_listeners(compiled)
         self._save(answers)
         return answers
 
@@ -74,6 +76,32 @@ def saved_in(directory: Path) -> HostNames:
     return HostNames(directory / "host-names.json")
 
 
+def resolve_listeners(compiled: Compiled) -> Answers:
+    """Bind each listener on a host name to one of its addresses, or leave it out. Blocks like `HostNames.resolve`."""
+    sockets = {
+        key: body["address"]["socket_address"]
+        for key, body in compiled.resources.items()
+        if key[0] == LISTENERS and _has_named_address(body)
+    }
+    hosts = sorted({socket["address"] for socket in sockets.values()})
+    names.wait_for_new(hosts)
+    answers = {host: _answer(host) for host in hosts}
+    for key, socket in sockets.items():
+        host = socket["address"]
+        addresses, problem = answers[host] or ((), "the lookup has not finished")
+        if addresses:
+            chosen = min(addresses, key=lambda one: ":" in one)
+            where = {"socket_address": socket | {"address": chosen}}
+            compiled.resources[key] = compiled.resources[key] | {"address": where}
+        else:
+            del compiled.resources[key]
+            port = socket["port_value"]
+            compiled.problems.append(
+                f"port {port} is closed, because its bind address {host} cannot be resolved ({problem})"
+            )
+    return answers
+
+
 def unresolved(compiled: Compiled) -> list[str]:
     """Return the clusters in which `HostNames.resolve` has left a name, because its first lookup is still running."""
     return [name for (kind, name), one in compiled.resources.items() if kind == CLUSTERS and clusters.has_names(one)]
@@ -82,6 +110,13 @@ def unresolved(compiled: Compiled) -> list[str]:
 def have_changed(answers: Answers) -> bool:
     """Return whether a name has another answer now. Call this every few seconds: it starts the lookups that are due."""
     return any(_answer(host) != answer for host, answer in answers.items())
+
+
+def _has_named_address(listener: Json) -> bool:
+    match listener:  # an escape hatch may have any shape
+        case {"address": {"socket_address": {"address": str(host), "port_value": int()}}}:
+            return bool(host) and not names.is_literal(host)
+    return False
 
 
 def _answer(host: str) -> tuple[tuple[str, ...], str] | None:

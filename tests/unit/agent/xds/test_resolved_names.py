@@ -1,10 +1,10 @@
-"""The agent resolves the host names in Envoy's clusters. Nothing is dialed here."""
+"""The agent resolves the host names in Envoy's clusters and listeners. Nothing is dialed here."""
 
 from rostra.agent.xds import protos
 from rostra.agent.xds.shapes import CLUSTERS, Compiled, Own
 from rostra.agent.xds.upstreams import clusters
 from rostra.agent.xds.upstreams.host_names import HostNames, have_changed, unresolved
-from rostra.connect_proxy.snapshot import Endpoint
+from rostra.connect_proxy.snapshot import Address, Endpoint
 from rostra.runtime.network import names
 from tests.support.resolver import fake_resolver
 
@@ -60,3 +60,35 @@ def test_check_targets_applies_to_each_address_of_localhost():
     (member,) = members(compile_for("localhost", ("127.0.0.0/8",)))
     assert clusters.host_of(member) == "127.0.0.1"
     assert "additional_addresses" not in member["endpoint"]
+
+
+def listening_on(host):
+    compiled = Compiled(Own("web", "a.consul", "dc1", True, {}, (), ""))
+    compiled.listener("public_listener", Address(host, 21000), [])
+    return compiled
+
+
+def bound(compiled):
+    return [body["address"]["socket_address"]["address"] for body in compiled.resources.values()]
+
+
+def test_listener_binds_an_address_of_its_host_name_also_during_an_outage(tmp_path):
+    for addresses in (["::1", "127.0.0.3", "127.0.0.2"], []):
+        with fake_resolver({"web.test": addresses}):
+            names.recent("web.test", 0, 60)
+            compiled = listening_on("web.test")
+            HostNames(tmp_path / "saved").resolve(compiled)
+        assert bound(compiled) == ["127.0.0.2"]
+
+
+def test_listener_is_left_out_until_its_host_name_resolves(tmp_path):
+    records = {"web.test": []}
+    with fake_resolver(records):
+        names.recent("web.test", 0, 60)
+        compiled = listening_on("web.test")
+        answers = HostNames(tmp_path / "saved").resolve(compiled)
+        assert bound(compiled) == []
+        assert "port 21000 is closed, because its bind address web.test" in compiled.problems[0]
+        records["web.test"] = ["127.0.0.2"]
+        names.resolve("web.test", 60)
+        assert have_changed(answers)
