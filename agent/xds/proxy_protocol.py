@@ -2,12 +2,14 @@
 
 Envoy's listener filter reads the header from any peer. So the listed peers get filter chains of their own, and the
 chains for all other peers close a connection whose source address a header has changed. The destination may change,
-because AWS's Network Load Balancer connects from the client's address, and names its own as the destination. The header
-is optional, so that health checks and direct clients keep working.
+because AWS's Network Load Balancer connects from the client's address, and names its own as the destination. Envoy
+cannot restore an address, so the access logs of those chains name the socket's addresses instead. The header is
+optional, so that health checks and direct clients keep working.
 """
 
 from __future__ import annotations
 
+import re
 from ipaddress import ip_network
 
 from rostra.agent.xds.protections import protective
@@ -45,6 +47,17 @@ def guarded(own: Own, config: Json, chains: list[Json]) -> list[Json]:
         found.append(chain | {"filter_chain_match": is_listed})
         found.append(chain | {"filters": [*_refusing(own), *chain["filters"]]} if chain["filters"] else chain)
     return found
+
+
+def is_for_unlisted(listener: Json, chain: Json) -> bool:
+    """Return whether a filter chain serves peers whose header must have no effect."""
+    has_sources = "direct_source_prefix_ranges" in chain.get("filter_chain_match", ())
+    return LISTENER_FILTER in listener.get("listener_filters", ()) and not has_sources
+
+
+def unclaimed(form: str) -> str:
+    """Return an access log format that has the socket's addresses in place of those that a header can change."""
+    return re.sub(r"%DOWNSTREAM_(?=(LOCAL|REMOTE)_(ADDRESS|PORT))", "%DOWNSTREAM_DIRECT_", form)
 
 
 def _refusing(own: Own) -> list[Json]:

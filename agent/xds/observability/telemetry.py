@@ -66,21 +66,26 @@ def _context(tracing: Json, is_edge: bool) -> Json:
 def _listener(own: Own, body: Json) -> Json:
     logs = own.telemetry.logs
     direction = body.get("traffic_direction", "").lower()
-    chains = [
-        chain | some(filters=[_filter(own, one, direction) for one in chain.get("filters", ())])
-        for chain in body.get("filter_chains", ())
-    ]
+    chains = []
+    for chain in body.get("filter_chains", ()):
+        is_unlisted = proxy_protocol.is_for_unlisted(body, chain) and not own.keeps_earlier_listeners
+        filters = [_filter(own, one, direction, is_unlisted) for one in chain.get("filters", ())]
+        chains.append(chain | some(filters=filters))
     if logs and "DisableListenerLogs" not in logs and direction:
-        test = "connection.transport_failure_reason.contains('CERTIFICATE_VERIFY_FAILED')"
+        tests = ["connection.transport_failure_reason.contains('CERTIFICATE_VERIFY_FAILED')"]
+        loggers = []
         if proxy_protocol.LISTENER_FILTER in body.get("listener_filters", ()):
-            test += f" || connection.termination_details.contains('{proxy_protocol.REASON}')"
-        refused = typed("access_loggers.filters.cel.v3.ExpressionFilter", expression=test)
-        unserved = _any(_flagged("NR"), {"extension_filter": {"name": "cel", "typed_config": refused}})
-        body = body | {"access_log": [*body.get("access_log", ()), _logger(own, "log", direction, unserved)]}
+            has_claimed = f"connection.termination_details.contains('{proxy_protocol.REASON}')"
+            if own.keeps_earlier_listeners:
+                tests.append(has_claimed)
+            else:
+                loggers.append(_logger(own, "log", direction, _holds(has_claimed), is_unlisted=True))
+        loggers.append(_logger(own, "log", direction, _any(_flagged("NR"), _holds(" || ".join(tests)))))
+        body = body | {"access_log": [*body.get("access_log", ()), *loggers]}
     return body | {"filter_chains": chains}
 
 
-def _filter(own: Own, one: Json, direction: str) -> Json:
+def _filter(own: Own, one: Json, direction: str, is_unlisted: bool) -> Json:
     """Return the network filter `one` with tracing and access logs added.
 
     `direction` is "" for the listener of an exposed path, which gets access logs but no spans.
@@ -96,13 +101,14 @@ def _filter(own: Own, one: Json, direction: str) -> Json:
         config["http_filters"] = [_script(), *config["http_filters"]]
         sampled = _has("rostra.tracing", "span", {"string_match": {"suffix": "-1"}})
         kept = _any(sampled, _failed(is_http), _lasts(tracing["Slow"]))
-        loggers.append(_logger(own, "span", direction, kept, is_http, is_grpc))
+        loggers.append(_logger(own, "span", direction, kept, is_http, is_grpc, is_unlisted))
     if logs:
         least = logs.get("MinStatus", 0)
         wanted = _any(shapes.status_is(least, "GE") if least else {}, _lasts(logs.get("MinDuration", 0)))
         drawn = {"runtime_key": "-", "percent_sampled": shapes.share(logs["Sampling"])}
         chosen = _all(wanted, {"runtime_filter": drawn | {"use_independent_randomness": True}})
-        loggers.append(_logger(own, "log", direction or "inbound", _any(chosen, _failed(is_http)), is_http, is_grpc))
+        logged = _any(chosen, _failed(is_http))
+        loggers.append(_logger(own, "log", direction or "inbound", logged, is_http, is_grpc, is_unlisted))
     return one | {"typed_config": config | some(access_log=loggers)}
 
 
@@ -113,12 +119,19 @@ def _script() -> Json:
 
 
 def _logger(
-    own: Own, purpose: str, direction: str, condition: Json, is_http: bool = False, is_grpc: bool = False
+    own: Own,
+    purpose: str,
+    direction: str,
+    condition: Json,
+    is_http: bool = False,
+    is_grpc: bool = False,
+    is_unlisted: bool = False,
 ) -> Json:
     """Return an access logger that writes JSON records to the agent's FIFO.
 
     If the proxy has no FIFO, the logger writes to Envoy's stdout instead, with the fields of Consul's access log
-    format. Only the agent can remove tokens from a URL, so these lines have no query strings.
+    format. Only the agent can remove tokens from a URL, so these lines have no query strings. If the peer
+    `is_unlisted`, the addresses in its PROXY header are ignored.
     """
     extras = log_format.extras(own.telemetry.logs) if purpose == "log" else []
     operators = log_format.KEYS | {operator: operator for operator in extras}
@@ -129,6 +142,8 @@ def _logger(
             if "REFERER" not in one
         }
     form = {key: f"%{one}:1024%" if "(" in one else f"%{one}%" for key, one in operators.items()}
+    if is_unlisted:
+        form = {key: proxy_protocol.unclaimed(one) for key, one in form.items()}
     if own.records:
         form |= _OF_RECORD | {"for": purpose, "proxy": own.proxy_id.encode().hex(), "direction": direction}
         if is_http:
@@ -153,6 +168,11 @@ def _failed(is_http: bool) -> Json:
         _has(FILTER, RULE, {"present_match": True}),
         _all(is_grpc, {"grpc_status_filter": {"statuses": [*GRPC_FAILURES]}}),
     )
+
+
+def _holds(expression: str) -> Json:
+    cel = typed("access_loggers.filters.cel.v3.ExpressionFilter", expression=expression)
+    return {"extension_filter": {"name": "cel", "typed_config": cel}}
 
 
 def _flagged(*flags: str) -> Json:

@@ -201,6 +201,17 @@ def test_unlisted_peer_may_claim_its_own_address(gateway: Any) -> None:
     assert greeting(connect(gateway.tcp, OTHER, header)) == b"hello"
 
 
+@pytest.mark.parametrize("source", [OTHER, CLIENT], ids=["served", "refused"])
+def test_addresses_that_an_unlisted_peer_claims_are_not_logged(agent: Agent, gateway: Any, source: str) -> None:
+    header = f"PROXY TCP4 {source} 192.0.2.99 4999 443\r\n".encode()
+    for at in (gateway.plain, gateway.tcp):
+        with connect(at, OTHER, header + b"GET / HTTP/1.1\r\nHost: a\r\n\r\n") as connection:
+            real = "{}:{}".format(*connection.getsockname())
+            greeting(connection)
+        eventually("it is logged", lambda real=real: real in agent.process.log or "192.0.2.99" in agent.process.log)
+        assert "192.0.2.99" not in agent.process.log
+
+
 def test_invalid_ports_disable_the_proxy_protocol(agent: Agent, gateway: Any) -> None:
     register(agent, gateway, envoy_gateway_proxy_protocol_ports=[gateway.plain[1], "https"])
     eventually("the header is refused", lambda: get(connect(gateway.plain, BALANCER, V1)).status == 400)
