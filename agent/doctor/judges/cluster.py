@@ -29,6 +29,7 @@ CLOCK_OFF_MAX_S = 5.0
 _ALL_SERVERS_DOWN = (
     "start the servers, or open 8300/tcp to them; if all of them are lost, see docs/operate/disaster-recovery.md"
 )
+_TIMED_OUT = "look for packet loss, a firewall that drops that port (8301/tcp), or a host that is down or overloaded"
 
 
 def server_ports(facts: Facts) -> Verdict:
@@ -51,7 +52,11 @@ def joins(facts: Facts) -> Verdict:
             return NO_IDENTITY
         return not_applicable("this node does not join through `retry_join`")
     message = {one.address.rpartition(":")[0] for one in facts.servers or () if one.unreachable or one.distrust}
-    faults = [Problem(f"{where}: {why}") for where, why in facts.joins.items() if not _is_of(where, message)]
+    faults = [
+        Problem(f"{where}: {why}", _TIMED_OUT if "timed out" in why else "")
+        for where, why in facts.joins.items()
+        if not _is_of(where, message)
+    ]
     if facts.joins and not faults:  # another test reports these hosts
         if any(one.unreachable for one in facts.servers or ()):
             return NotRun("a server is unreachable")

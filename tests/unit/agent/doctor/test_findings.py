@@ -295,6 +295,14 @@ def test_unreachable_servers_do_not_pass_as_join_addresses(down: int) -> None:
     assert ("docs/operate/disaster-recovery.md" in found["server-ports"].fix) == (down == 3)
 
 
+@pytest.mark.parametrize("address", [S2.address.replace("8300", "8301"), "10.0.0.9"])
+def test_timeout_of_a_join_address_is_not_blamed_on_retry_join(address: str) -> None:
+    (finding,) = [one for one in examine(replace(WELL, joins={address: "timed out"})) if one.name == "join-addresses"]
+    assert "timed out" in finding.found
+    assert "packet loss" in finding.fix
+    assert "correct `retry_join`" not in finding.fix
+
+
 def skip_reasons(facts: Facts) -> dict[str, str]:
     return {one.name: one.not_run.reason for one in examine(facts) if one.not_run}
 
