@@ -13,7 +13,16 @@ const COLUMNS = [
   ["Remedy", "Remedy", withCode],
 ];
 
-export const useRefusedTraffic = () => usePolled("internal/refused-traffic", 5000).data;
+const isFailedServer = (row) => row.Effect === "is a failed server";
+
+/** The report, with its failed servers moved to `servers`, as rows of conditions. */
+export function useRefusedTraffic() {
+  const { data } = usePolled("internal/refused-traffic", 5000);
+  if (!data) return data;
+  const servers = data.Problems.filter(isFailedServer).map((row) => ({ ...row, Process: "server", Part: "process" }));
+  const Problems = data.Problems.filter((row) => !isFailedServer(row));
+  return { ...data, Problems, Refusals: data.Refusals - servers.length, servers };
+}
 
 export function RefusedTraffic({ found }) {
   if (!found?.Problems.length) return null;

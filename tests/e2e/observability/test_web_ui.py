@@ -975,6 +975,26 @@ def test_overview_shows_a_proxy_that_refuses_traffic(browser: Any, module_proces
 
 
 @pytest.mark.long
+def test_overview_lists_a_stopped_server_as_a_problem_of_the_servers(browser: Any, module_processes: Processes) -> None:
+    cluster = ProcessCluster(module_processes, ["up1", "up2", "down"], (), "-hcl=autopilot { min_quorum = 3 }")
+    cluster.start()
+    cluster.wait_until_healthy()
+    cluster.lead("up1")
+    api = cluster.agents["up1"].api
+    cluster.agents["down"].process.kill_tree()
+    eventually("it has failed", lambda: api.get("/v1/internal/refused-traffic").json()["Refusals"], 60)
+    tab = Visit(browser, api.address, "")
+    with tab.context:
+        tab.open("overview", "it has stopped or is unreachable")
+        assert tab.page.locator('[aria-label="Refused traffic"]').count() == 0
+        assert tab.page.get_by_text("refused in 1 place").count() == 0
+        tab.sees("down", "it has stopped", within='[aria-label="Problems of the servers and this agent"]')
+    assert tab.faults == []
+    for name in ("up1", "up2"):
+        cluster.agents[name].process.kill_tree()
+
+
+@pytest.mark.long
 def test_a_refused_registration_shows_its_reason(browser: Any, module_processes: Processes) -> None:
     acls = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'
     flags = f"-hcl={acls}", '-hcl=service { name = "billing" port = 80 }'

@@ -65,10 +65,11 @@ export default function Overview({ me }) {
   const nodes = usePolled("catalog/nodes", 10_000);
   const ca = usePolled(me.may("read", "operator") && "connect/ca/status", 30_000);
   const migration = usePolled(me.may("read", "operator") && !isRemote() && "operator/migration", 5000);
-  const conditions = usePolled(me.may("read", "operator") && !isRemote() && "agent/conditions", 5000).data?.Conditions;
+  const reported = usePolled(me.may("read", "operator") && !isRemote() && "agent/conditions", 5000).data?.Conditions;
   const flows = useFlows();
   const refused = useRefused().data;
   const traffic = useRefusedTraffic();
+  const conditions = [...(traffic?.servers ?? []), ...(reported ?? [])];
   const { refusedInstances = [], refusedNodes = [] } =
     Object.groupBy(refused ?? [], (one) => (one.ServiceID ? "refusedInstances" : "refusedNodes"));
   const calls = flows.rows?.filter((flow) => flow.Denied || isFailing(flow));
@@ -105,7 +106,7 @@ export default function Overview({ me }) {
         ...${ofTraffic(flows, traffic?.Refusals)} />
     </div>
     <${RefusedTraffic} found=${traffic} />
-    ${conditions?.length > 0 && html`
+    ${conditions.length > 0 && html`
       <${Table} title="Problems of the servers and this agent" rows=${worstFirst(conditions)} columns=${CONDITIONS}
         size=${10} />`}
     <${Refused} rows=${refused} />
