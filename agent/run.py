@@ -61,7 +61,7 @@ def run_agent(config: Config, read: Callable[[Config | None], Config]) -> int:
     open_outputs(log_outputs(config))
     try:
         _check_python(is_server=config.server)
-        check_bind(config.bind_addr)
+        check_bind(config)
         set_source(config.bind_addr)
         for warning in config.warnings:
             log.warn(warning)
@@ -140,6 +140,10 @@ def _run(config: Config, read: Callable[[Config | None], Config]) -> int:
             pid_file.write_text(f"{os.getpid()}\n")
         except OSError as e:
             raise BadRequest(f"cannot write the pid file {pid_file}: {e.strerror}; change it with -pid-file") from None
+    if data_dir(config):
+        from rostra.runtime.storage.data_directory import make_files_private
+
+        make_files_private(Path(config.data_dir), *filter(None, [pid_file]))
     _raise_fd_limit()
     if not _join(config):
         if pid_file is not None:

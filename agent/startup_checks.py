@@ -13,26 +13,34 @@ from pathlib import Path
 from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.membership.node_settings import FOUNDING_KEY, check_can_enrol, data_dir, keeps_tokens
 from rostra.agent.config import Config
+from rostra.agent.config.problems import Problem
 from rostra.runtime.tls.identity import check_certificate, check_identity, describe_lapse, has_lapsed, read_expiry
 from rostra.runtime.tls.secret import is_loopback, local_secret_path, parse_secrets
 from rostra.wire.errors import BadRequest
 from rostra.wire.values.address import is_own_address
 
 ATTACHMENT_FILE = "consul-agent.json"
+_FOREIGN = "is not an address of this host: choose one that `ip address` shows"
 
 
 def check_secrets(config: Config) -> None:
     """Raise BadRequest if `encrypt` or `join_token` has a value with which no node starts."""
-    parse_secrets(config.encrypt.reveal().split(","))
+    try:
+        parse_secrets(config.encrypt.reveal().split(","))
+    except BadRequest as error:
+        raise BadRequest(_at(config, "encrypt", error.message.removeprefix("encrypt: "))) from None
     if data_dir(config) and config.join_token.reveal():
         from rostra.runtime.tls.join_token import parse_join_token
 
-        parse_join_token(config.join_token.reveal())
+        try:
+            parse_join_token(config.join_token.reveal())
+        except BadRequest as error:
+            raise BadRequest(_at(config, "join_token", error.message)) from None
 
 
 def obstacles_on_this_host(config: Config) -> Iterator[str]:
     """Yield why a valid configuration would not start here and now. Another host, or a flag, may make up for it."""
-    for check in (partial(check_bind, config.bind_addr), partial(check_can_enrol, config)):
+    for check in (partial(check_bind, config), partial(check_can_enrol, config)):
         try:
             check()
         except BadRequest as error:
@@ -45,13 +53,13 @@ def obstacles_on_this_host(config: Config) -> Iterator[str]:
         yield from _unusable_paths(config)
 
 
-def check_bind(host: str) -> None:
-    """Raise BadRequest if `host` is not an address of this machine.
+def check_bind(config: Config) -> None:
+    """Raise BadRequest if `bind_addr` is not an address of this machine.
 
     This is checked early, because startup would otherwise fail with a misleading error about a missing secret.
     """
-    if not is_own_address(host):
-        raise BadRequest(f"-bind: {host} is not an address of this host: choose one that `ip address` shows")
+    if not is_own_address(config.bind_addr):
+        raise BadRequest(_at(config, "bind_addr", f"{config.bind_addr} {_FOREIGN}"))
 
 
 def check_agent_data(config: Config) -> None:
@@ -88,6 +96,11 @@ def lapse_message(config: Config) -> str:
     return ". ".join(describe_lapse(config.node_name, expires_at, is_server=config.server))
 
 
+def _at(config: Config, key: str, message: str) -> str:
+    """Return `message` after the place that sets `key`: a position in a file, or a flag."""
+    return str(Problem(*dict(config.origins).get(key, ("", key)), message))
+
+
 def _listen_addresses(config: Config) -> list[tuple[str, str]]:
     """Return each address on which the agent listens, apart from `bind_addr`, with the key that sets it."""
     found = [("serf_lan", config.join_addr)] if config.join_addr else []
@@ -107,7 +120,7 @@ def _listen_addresses(config: Config) -> list[tuple[str, str]]:
 def _foreign_addresses(config: Config) -> Iterator[str]:
     for key, host in _listen_addresses(config):
         if not host.startswith("unix://") and host != config.bind_addr and not is_own_address(host):
-            yield f"{key}: {host} is not an address of this host: choose one that `ip address` shows"
+            yield _at(config, key, f"{host} {_FOREIGN}")
 
 
 def _unknown_socket_owners(config: Config) -> Iterator[str]:
@@ -118,7 +131,7 @@ def _unknown_socket_owners(config: Config) -> Iterator[str]:
             if name and not name.isdecimal():
                 look_up(name)
         except (KeyError, ValueError):
-            yield f'unix_sockets.{what}: this host has no {what} "{name}"'
+            yield _at(config, f"unix_sockets.{what}", f'this host has no {what} "{name}"')
 
 
 def _unusable_paths(config: Config) -> Iterator[str]:
@@ -127,16 +140,16 @@ def _unusable_paths(config: Config) -> Iterator[str]:
     created = (directory, *directory.parents)  # the agent creates these first
     for path in created:
         if path.exists() and not path.is_dir():
-            yield f"data_dir: {path} is not a directory"
+            yield _at(config, "data_dir", f"{path} is not a directory")
     listeners = _listen_addresses(config)
     sockets = [(key, Path(host.removeprefix("unix://"))) for key, host in listeners if host.startswith("unix://")]
     pid_files = [("pid_file", Path(config.pid_file))] if config.pid_file else []
     for key, path in (*sockets, *pid_files):
         if not path.parent.is_dir() and path.parent.absolute() not in created:
-            yield f"{key}: {path.parent} is not a directory"
+            yield _at(config, key, f"{path.parent} is not a directory")
     for key, path in sockets:
         if path.exists() and not path.is_socket():
-            yield f"{key}: {path} exists, and is not a socket"
+            yield _at(config, key, f"{path} exists, and is not a socket")
 
 
 def _has_secret(config: Config) -> bool:

@@ -328,6 +328,7 @@ class Loading(LoadState):
             exposures=tuple(self.exposures),
             upgrade_warnings=tuple(upgrade_warnings(self)),
             max_feature_level_where=self.origin("max_feature_level")[0],
+            origins=tuple((SETTINGS[name].name, origin) for name, origin in self.origins.items() if name in SETTINGS),
             needs_restart=needs_restart,
             writer=self.writer,
             sources=tuple(self.sources.items()),

@@ -574,6 +574,8 @@ class Config:
     upgrade_warnings: tuple[str, ...] = field(default=(), compare=False)
     #: The position in a file, or the flag, that sets `max_feature_level`.
     max_feature_level_where: str = field(default="", compare=False)
+    #: By a setting's key: the position in a file, or the flag, that sets it, and the key as it is written there.
+    origins: tuple[tuple[str, tuple[str, str]], ...] = field(default=(), compare=False)
     #: Changed settings that take effect only after a restart.
     needs_restart: tuple[str, ...] = ()
     #: If root loaded it with `as_writer`: who else can change its files.

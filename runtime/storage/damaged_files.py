@@ -83,7 +83,7 @@ def read_expendable(path: Path, parse: Callable[[bytes], T], bytes_max: int = FI
         return None
 
 
-def write_expendable(path: Path, data: bytes, validate: Callable[[bytes], object], *, mode: int = 0o600) -> None:
+def write_expendable(path: Path, data: bytes, validate: Callable[[bytes], object]) -> None:
     """Store `data` unless the file has it already. A damaged file is set aside first. Raises OSError."""
 
     def is_current(stored: bytes) -> bool:
@@ -92,7 +92,7 @@ def write_expendable(path: Path, data: bytes, validate: Callable[[bytes], object
         return stored == data
 
     if not read_expendable(path, is_current):
-        write_durably(path, data, mode=mode)
+        write_durably(path, data)
 
 
 def set_aside(path: Path, why: str, remedy: str = REBUILT) -> None:

@@ -528,7 +528,7 @@ def _node_id(path: Path, configured: str, key: ec.EllipticCurvePrivateKey) -> st
             log.warn("the file node-id is missing; restored it from this node's certificate", node_id=node_id)
         else:
             node_id = str(uuid.uuid4())
-    write_expendable(path, node_id.encode() + b"\n", _parse_node_id, mode=0o644)
+    write_expendable(path, node_id.encode() + b"\n", _parse_node_id)
     return node_id
 
 

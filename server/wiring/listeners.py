@@ -35,7 +35,7 @@ def open_listeners(host: Host, lifetime: Lifetime, parts: Parts, endpoint: Endpo
         if s.heartbeat_s > RECORD_S:  # the Raft log renews the record twice per heartbeat interval
             lifetime.tasks.supervise("renew the barrier record", parts.shared_barrier.renew)
     endpoint.listen_unix(path, parts.shared_barrier.record_id)
-    write_expendable(directory / "server" / "socket", os.fsencode(path), parse_socket_path, mode=0o644)
+    write_expendable(directory / "server" / "socket", os.fsencode(path), parse_socket_path)
     return path
 
 

@@ -113,6 +113,12 @@ def test_new_host_stores_its_mesh(machine: Machine, name: str) -> None:
     assert written.replace_forwarded_headers
 
 
+@pytest.mark.parametrize("name", ["s1", "s2"])
+def test_no_file_of_a_new_node_is_readable_by_others(machine: Machine, name: str) -> None:
+    paths = [machine.root / name / "data" / one for one in ("node-id", "agent.pid", "agent.log", "server/socket")]
+    assert [path for path in paths if path.stat().st_mode & 0o077] == []
+
+
 def test_logs_of_a_new_cluster_give_no_wrong_advice(machine: Machine) -> None:
     logs = machine.log("s1") + machine.log("s2")
     assert logs.count("agent is running") == 2

@@ -1,6 +1,7 @@
 """`rostra connect ca` and `rostra validate`."""
 
 import importlib
+import re
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -118,6 +119,16 @@ def test_validate_sees_no_obstacle_in_what_starts(validate, settings):
     done = validate(settings)
     assert done.status == 0
     assert "would not start" not in done.err
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("join_token", "s3cret"), ("encrypt", "s3cret"), ("bind_addr", "192.0.2.1"), ("client_addr", "192.0.2.1")],
+)
+def test_validate_names_the_place_of_an_unusable_value(validate, tmp_path, key, value):
+    done = validate(f'\n{key} = "{value}"')
+    assert re.search(rf"{re.escape(str(tmp_path))}/b\.hcl:2:\d+: {key}: (?!{key})", done.err)
+    assert "s3cret" not in done.err
 
 
 def test_validate_tells_one_problem_in_one_line_and_several_in_several(
