@@ -120,18 +120,23 @@ def far_side(local: End, remote: End) -> tuple[End, ...]:
     """Return the ends of the peer's socket. Without NAT on this host, they are `(remote, local)`. Raises OSError."""
     keys = _ADDRESS_KEYS[local.address.version]
     entry = _conntrack(_CONNTRACK_GET, local, _direction(_ORIGINAL, local, remote))
-    if not entry or _has_ended(entry):
+    if not entry:
         return remote, local
     original = _ends_in(_attribute(entry, _ORIGINAL), keys)
-    return _ends_in(_attribute(entry, _REPLY), keys) if original == (local, remote) else original
+    far = _ends_in(_attribute(entry, _REPLY), keys) if original == (local, remote) else original
+    # While no rule needs the tracker, a new connection does not replace the entry of an earlier one with the same ends.
+    # But a stray reset also ends the entry of a connection that both sockets keep open.
+    is_outdated = _has_ended(entry) and not _is_established(*far)
+    return (remote, local) if is_outdated else far
 
 
 def _has_ended(entry: bytes) -> bool:
-    """Return whether the connection tracker's entry is of an earlier connection with the same ends.
-
-    While no rule needs the tracker, a new connection does not replace such an entry.
-    """
     return _attribute(_attribute(_attribute(entry, _PROTOCOL_INFO), _OF_TCP), _TCP_STATE) in _TRACKED_ENDED
+
+
+def _is_established(local: End, remote: End) -> bool:
+    found = _look_up(local, remote)
+    return bool(found) and _SOCKET.unpack_from(found)[0] == _ESTABLISHED
 
 
 def track(local: End, remote: End) -> None:
