@@ -77,7 +77,7 @@ def _restore(call: Call) -> None:
             _preview(call, file)
             return
         if "acl" not in call["keep"].split(","):
-            _warn_of_token_losses(call, file)
+            _warn_of_tokens(call, file)
         query = {"keep": call["keep"]} | ({"force": "true"} if call["force"] else {})
         with failing("Error restoring snapshot"):
             reply = call.client.upload(path("snapshot"), file, query, within_s=RESTORE_S)
@@ -86,18 +86,34 @@ def _restore(call: Call) -> None:
     say("Restored snapshot")
 
 
-def _warn_of_token_losses(call: Call, file: IO[bytes]) -> None:
-    """Print the services that the restore will leave without a token. A failure here must not prevent the restore."""
+def _warn_of_tokens(call: Call, file: IO[bytes]) -> None:
+    """Print the tokens that come back, and the services that lose theirs. A failure must not prevent the restore."""
     if not file.seekable():
         return
     with suppress(Failed):  # an older agent lacks the route, and the restore reports any other error
-        for line in _token_losses(_upload_for_preview(call, file)):
+        for line in _token_warnings(_upload_for_preview(call, file)):
             note(line)
     file.seek(0)
 
 
+def _token_warnings(compared: Any) -> Iterator[str]:
+    """Yield the lines about the tokens of a preview, with the remedy."""
+    lines = [*_returning_tokens(compared), *_token_losses(compared)]
+    yield from lines
+    if lines:
+        yield "To keep the current tokens and policies, restore with -keep=acl."
+
+
+def _returning_tokens(compared: Any) -> Iterator[str]:
+    names = (name for site in compared.get("Sites", ()) for name in site["Returning"])
+    if tokens := dict.fromkeys(name for name in names if name.startswith("token ")):
+        count = "1 token" if len(tokens) == 1 else f"{len(tokens)} tokens"
+        yield f"Warning: the restore brings back {count}, which may have been revoked:"
+        yield from (f"  {name}" for name in tokens)
+
+
 def _token_losses(compared: Any) -> Iterator[str]:
-    """Yield the lines that list the `TokenLosses` of a preview, with the remedy."""
+    """Yield the lines that list the `TokenLosses` of a preview."""
     losses = compared.get("TokenLosses", ())
     headings = {
         True: "Warning: the restore leaves these running services and agents without a working token:",
@@ -107,10 +123,8 @@ def _token_losses(compared: Any) -> Iterator[str]:
         yield headings[is_certain]
         for loss in group:
             yield f"  {loss['ServiceID'] or 'the agent'} on {loss['Node']} (token {loss['AccessorID']})"
-    if losses:
-        if more := compared["TokenLossCount"] - len(losses):
-            yield f"  and {more} more"
-        yield "To keep the current tokens and policies, restore with -keep=acl."
+    if losses and (more := compared["TokenLossCount"] - len(losses)):
+        yield f"  and {more} more"
 
 
 def _restore_part(call: Call, flags: list[str]) -> None:
@@ -156,7 +170,7 @@ def _preview(call: Call, file: IO[bytes]) -> None:
         say(line)
     if same := [kind for kind, each in lines.items() if not each]:
         say(f"Unchanged: {', '.join(same)}")
-    for line in (*describe(compared.get("Sites", ())), *_token_losses(compared)):
+    for line in (*describe(compared.get("Sites", ())), *_token_warnings(compared)):
         say(line)
     for line in losses(now.tables, saved.tables, keeps_replicated=bool(compared.get("KeepsDataOf"))):
         note(line)
@@ -339,7 +353,7 @@ are lost, use `rostra recover rebuild` instead. A restore at a primary also roll
 keeps what its primary owns. A full restore refuses -stale.
 
 The services and checks that agents have registered stay as they are. Without -keep=acl, the command first lists the
-running services that will lose their token, and then restores. Use -preview to see that list without restoring.
+tokens that come back and the running services that lose their token, and then restores. -preview only lists them.
 
 With one of -prefix, -entry and -policy, everything else stays as it is, and the token needs permission only for that
 part. -keep and -force are then refused, and so is a restore that would change a locked key.

@@ -122,7 +122,8 @@ def restore_entry(call: Call, saved: Tables) -> None:
     kind, _, name = title.partition("/")
     if kind not in KINDS or not name:
         raise UsageError(
-            "-entry takes KIND/NAME, such as service-intentions/db; `rostra config schema` lists the kinds"
+            f"-entry takes KIND/NAME, such as service-intentions/db, not {title!r};"
+            " `rostra config schema` lists the kinds"
         )
     key = kind, name.lower()
     row = whole_entry_row(saved, key)
@@ -133,7 +134,8 @@ def restore_entry(call: Call, saved: Tables) -> None:
     wanted = decoded(show(row.entry))
     before = entry_lines({key: decoded(current)}, key) if current else []
     if _show_and_go_on(call, _diff(title, before, entry_lines({key: wanted}, key))):
-        apply_changes(call, {"Write": [wanted], "Delete": [], "CAS": {title: current["ModifyIndex"] if current else 0}})
+        changes = {"Write": [wanted], "Delete": [], "CAS": {title: current["ModifyIndex"] if current else 0}}
+        apply_changes(call, changes, failure=f"Error restoring {title}")
 
 
 def restore_policy(call: Call, saved: Tables) -> None:

@@ -97,9 +97,9 @@ def _apply(call: Call) -> None:
         raise Failed(spared)
 
 
-def apply_changes(call: Call, changes: Json) -> None:
+def apply_changes(call: Call, changes: Json, *, failure: str = "Error applying the entries") -> None:
     """Send a body of `/v1/config/apply`, and print the result. Raises Failed."""
-    with failing("Error applying the entries"):
+    with failing(failure):
         response = call.client.decoded(_send(call, "PUT", path("config", "apply"), changes))
     if not response["Applied"]:
         raise Failed("Nothing was changed: one of these entries was modified in the meantime. Run the command again")

@@ -203,7 +203,7 @@ def test_a_rebuild_writes_private_files_and_never_replaces_a_server(site: Site) 
     assert done.status == 0, done.err
     assert (site.directory / "token").read_text().strip() not in done.out
     files = [site.directory / "token", *(site.directory / "data").rglob("*")]
-    assert [file.name for file in files if file.stat().st_mode & 0o077] == ["node-id"]
+    assert [file.name for file in files if file.stat().st_mode & 0o077] == []
     assert not any(b"11" * 32 in file.read_bytes() for file in files if file.is_file())
     assert f"belongs to a server of cluster {CLUSTER}" in site.refusal()
 
