@@ -26,11 +26,22 @@ PROXIES_FILE = "proxies.json"
 #: The units' `RestartSec=2`, and a start on a busy host. Clients wait longer for an announced restart of the agent.
 WAIT_S = 8.0
 POLL_S = 0.1
+#: The agent's unit comes first, so that systemd stops it before it starts the other.
+HAND_BACK = "the agent runs the server process itself; to hand it back, run `systemctl restart rostra rostra-server`"
 
 
 def note_server_unit(data_dir: str) -> None:
     with suppress(OSError):
         Path(data_dir, SERVER_MARK).touch(0o600)
+
+
+def has_agent_taken_over(data_dir: str) -> bool:
+    """Return whether the server process runs as the child of an agent, so that its own unit cannot start."""
+    directory = Path(data_dir)
+    with suppress(OSError):
+        is_running = is_locked(directory / "server", "lock") and is_locked(directory, "agent.lock")
+        return is_running and not (directory / SERVER_MARK).exists()
+    return False
 
 
 def wait_for_units(data_dir: str, *, is_server: bool) -> str:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from rostra.agent.cluster.connection.server_process import ServerProcess
 from rostra.agent.cluster.membership.node_settings import data_dir, log_outputs, server_settings
-from rostra.agent.companion_units import note_server_unit, wait_for_units
+from rostra.agent.companion_units import HAND_BACK, has_agent_taken_over, note_server_unit, wait_for_units
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.config.drain_default import record_default
 from rostra.agent.own_address import AddressWatch
@@ -94,7 +94,8 @@ def main_server(argv: Sequence[str]) -> int:
 
     def ready(message: dict[str, Any]) -> None:
         if "error" in message:
-            print(escape(f"rostra server: {message['error'][1]}"), file=sys.stderr)
+            remedy = f": {HAND_BACK}" if data_dir(config) and has_agent_taken_over(config.data_dir) else ""
+            print(escape(f"rostra server: {message['error'][1]}{remedy}"), file=sys.stderr)
         else:
             if data_dir(config):
                 note_server_unit(config.data_dir)

@@ -281,5 +281,7 @@ def test_a_second_server_on_a_data_directory_in_use_is_refused(processes: Proces
     second = processes.start([*ROSTRA, "server", *[f for f in agent.argv[1:] if f != "-server"]])
     assert second.wait(10) != 0
     [line] = second.log.splitlines()
-    assert line == f"rostra server: data directory {agent.data_dir}/server is in use by process {agent.server_pid()}"
+    assert line.startswith(f"rostra server: data directory {agent.data_dir}/server is in use by process")
+    assert f" {agent.server_pid()}: " in line
+    assert line.endswith("run `systemctl restart rostra rostra-server`")
     assert agent.api.write_key("still", "here")
