@@ -187,7 +187,9 @@ def _finding(tables: Tables, token: TokenRow, owner: str, target: _Target, site:
     holders = tables.holders_of.get(token.hash, {})
     is_held = token.hash in target.held
     reason = ""
-    if owner not in target.namesakes:
+    if owner not in target.namesakes and token.method:
+        reason = f"a login with {token.method} created it"
+    elif owner not in target.namesakes:
         reason = f"it was created for node {owner}" if owner else "an operator created or changed it"
     elif not is_held and any(key in target.namesakes[owner] for _, key in holders):
         return None

@@ -1,7 +1,7 @@
 """Predicts which running services and agents a restore would leave without the token that they use.
 
-The servers know which nodes hold a generated token (`state/access/token_holders.py`). For any other token, they can
-only tell which services it may register.
+The servers know which nodes hold a generated token (`state/access/token_holders.py`). A node also lists other tokens
+that it no longer uses, so for those the servers only tell which services they may register.
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ async def token_losses(node: ServerNode, restored: Rows) -> list[TokenLoss]:
     losses = []
     async for member in each_in_slices([row for row in node.tables.members.rows.values() if row.status == "alive"]):
         held = [changed[one] for one in holder_of(node.tables, member).hashes if one in changed]
+        held = [one for one in held if is_generated(node.tables, one.token)]
         async for service in each_in_slices([None, *await node.read(partial(_services_on, member))]):
             wanted = ("service", service.name) if service else ("node", member.name)
             own = _own_token(node.tables, service) if service else None

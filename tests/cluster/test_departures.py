@@ -348,6 +348,21 @@ async def test_revocation_names_the_credentials_that_it_leaves_valid(site: Site)
     assert report["join_tokens"] == ["fleet"]
 
 
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_revocation_names_each_token_of_an_operator_that_the_agent_has_used(site: Site, is_removed: bool) -> None:
+    await site.join("a")
+    tokens = {name: await site.token(name, policies=(MANAGEMENT,)) for name in ("earlier", "current", "unused")}
+    await site.uses("a", tokens["earlier"])
+    await site.uses("a", tokens["current"])
+    if is_removed:
+        await site.remove("a")
+
+    report = await site.revoke("a")
+
+    assert outcomes(report) == {"earlier": "valid", "current": "valid"}
+    assert site.valid() == set(tokens.values())
+
+
 async def test_revocation_follows_a_renamed_key_but_spares_the_owner_of_a_name_that_it_took(site: Site) -> None:
     await site.join("a")
     await site.join("victim")
@@ -380,7 +395,7 @@ async def test_previous_node_is_revoked_without_the_member_that_reuses_its_name(
     assert site.valid() == kept
     assert list(site.tables.revoked.rows) == ["stolen"]
     assert site.tables.members.rows["a"].status == "alive"
-    assert outcomes(report) == {"service web on node a": "deleted", "": "valid"}
+    assert outcomes(report) == {"service web on node a": "deleted"}
 
 
 async def test_revoking_a_member_revokes_its_predecessors_unless_they_were_renamed(site: Site) -> None:

@@ -7,6 +7,8 @@ were created for its name. `settle` applies the one rule:
 - It is *suspended* while all its holders are away. It is then in no list and grants nothing, until a holder returns.
 - It is deleted when its last holder releases it or is forgotten.
 
+A holder also lists the other tokens that its agent has used, so that a revocation can name them. Those never end here.
+
 Holders refer to a token by the hash of its secret, because a service's next token has the same AccessorID.
 """
 
@@ -30,6 +32,8 @@ LEFT = "left"
 REMOVED = "removed"
 #: After its removal, another key took its name.
 REPLACED = "replaced"
+#: A holder with more tokens than this releases those of operators and logins that it no longer uses.
+KEPT_MAX = 1024
 
 
 class HolderRow(NamedTuple):
@@ -66,7 +70,11 @@ def reported_changes(tables: Tables, member: MemberRow, used: Collection[str]) -
     released = []
     for one in held.difference(used):
         token = token_with(tables, one)
-        if token is None or is_for_service(token) or described_node(token) != member.name:
+        if token is None:
+            released.append(one)
+        elif not is_generated(tables, token):
+            released += [one] if len(held) > KEPT_MAX else []
+        elif is_for_service(token) or described_node(token) != member.name:
             released.append(one)
     return sorted(gained), sorted(released)
 
@@ -74,7 +82,7 @@ def reported_changes(tables: Tables, member: MemberRow, used: Collection[str]) -
 def _may_gain(tables: Tables, member: MemberRow, secret_hash: str) -> bool:
     token = token_with(tables, secret_hash)
     if token is None or not is_generated(tables, token):
-        return False
+        return secret_hash in tables.accessors
     # Only the same host gets a suspended token back: it was renamed, or has kept its files but not its key.
     holders = tables.holders_of.get(secret_hash, ())
     return secret_hash in tables.accessors or any(
