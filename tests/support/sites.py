@@ -160,12 +160,15 @@ class Sites:
         ours, theirs = socket.socketpair()
         try:
             near = await asyncio.open_connection(sock=theirs)
-            if (here, there) in self._blocked:
-                raise ConnectionRefusedError
         except BaseException:
             for end in (far[1], ours, theirs):
                 end.close()
             raise
+        if (here, there) in self._blocked:
+            # Only the transport may close `theirs`. Otherwise it would keep a descriptor that another socket reuses.
+            for end in (far[1], ours, near[1]):
+                end.close()
+            raise ConnectionRefusedError
         for reader, writer in ((near[0], far[1]), (far[0], near[1])):
             self._relayed[writer] = pair
             queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(256)
