@@ -59,6 +59,8 @@ class Host(Machine):
         #: The last time at which an event touched it, or at which it could not reach a healthy majority.
         self.troubled_at = 0.0
         self.excused_until = 0.0
+        #: The last time at which it could exchange packets with another host, in either direction.
+        self.reachable_at = 0.0
         self.frozen_while_troubled_at = -math.inf
         self.power_losses = [-math.inf]
         self._write_back()

@@ -15,6 +15,7 @@ from rostra.runtime.observability import log
 from rostra.server.raft.log import Limits, RaftLog
 from tests.sim.system import plan as plans
 from tests.sim.system.actions import Actions
+from tests.sim.system.client import Client
 from tests.sim.system.faults import FAULTS, Fault
 from tests.sim.system.hosts import Host
 from tests.sim.system.kernel import entropy
@@ -63,6 +64,7 @@ class Run:
         self._recovery = Recovery(world, self._registers, self._lock, self._services)
         self._focuses: dict[int, Host] = {}
         self._has_started = threading.Event()
+        self._has_large_values = False
         self._events_in_progress = 0
 
     def operate(self) -> None:
@@ -122,7 +124,7 @@ class Run:
         rng = world.rng("contenders")
         self._contend(self._lock, rng.sample(world.primary, 3))
         for prefix in ("job", "cron"):  # a lost lock stays closed for a time, and the next incident needs a holder
-            self._contend(Lock(world, prefix, PRIMARY), rng.sample(world.primary, 2))
+            self._contend(Lock(world, prefix, PRIMARY, has_ttl=prefix == "job"), rng.sample(world.primary, 2))
 
     def _contend(self, lock: Lock, hosts: list[Host]) -> None:
         for host in hosts:
@@ -154,8 +156,7 @@ class Run:
             if world.plan.has_secondary:
                 self._contend(Lock(world, "remote", SECONDARY), [rng.choice(world.primary), world.hosts[-1]])
         elif event.kind == "large values":
-            host = rng.choice(world.primary)
-            host.applications.append(partial(write_large_values, host, rng))
+            self._has_large_values = True
         elif event.kind == "small Raft log":  # so that snapshots are taken and sent
             limits = Limits(segment_bytes=8 << 10, snapshot_log_bytes=16 << 10, chunk_bytes=4 << 10)
             RaftLog.__init__ = partialmethod(RaftLog.__init__, limits=limits)
@@ -189,9 +190,21 @@ class Run:
         else:
             leader = world.leaders.get(focus.site)
             host = rng.choice((*[focus] * 5, *[world.server_of(focus)] * 3, leader, None))
+            host = host or rng.choice(world.hosts)
+            self._start_writes(host, rng)
             world.count("fault", event.kind)
-            FAULTS[event.kind](Fault(world, event.number, host or rng.choice(world.hosts), rng))
+            FAULTS[event.kind](Fault(world, event.number, host, rng))
         self._events_in_progress -= 1
+
+    def _start_writes(self, host: Host, rng: random.Random) -> None:
+        """Let writes be in progress when a fault strikes at a host, which chance alone would rarely do."""
+        world = self._world
+        if self._has_large_values:
+            writer = rng.choice(world.primary)
+            world.operator.start_thread(partial(write_large_values, writer, random.Random(rng.random())))
+        if host.is_on:
+            host.processes[0].start_thread(partial(self._registers.write, Client(host), self._registers.draw_key(rng)))
+            sleep(10 ** rng.uniform(-4, -2))
 
     def _focus(self, incident: int) -> Host:
         """Return the host that an incident is aimed at, which is chosen at its first event."""

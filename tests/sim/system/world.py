@@ -83,7 +83,6 @@ class World:
         self.leaders: dict[str, Host] = {}
         self.elected_at = -math.inf
         self.removed_servers: set[str] = set()
-        self._have_connected: set[Host] = set()
         #: By the name of a session or a key: when an operator's action last named it.
         self.touched_at: dict[str, float] = {}
         #: It is odd while a restore may be in progress. Only what happened within one even epoch can be judged.
@@ -191,9 +190,6 @@ class World:
     def _is_well(self, host: Host) -> bool:
         if not host.agent.is_working or not _is_sound(host) or kernel.now < host.excused_until:
             return False
-        # A known bug: a server's agent learns of the other servers only from its own, and does not store them.
-        if host.is_server and host not in self._have_connected and not self.is_healthy_server(host):
-            return False
         return self._reaches_majority(host, host.site) and (host.site == PRIMARY or self._reaches_all_primary(host))
 
     def _reaches_all_primary(self, host: Host) -> bool:
@@ -213,6 +209,9 @@ class World:
         for host in self.hosts:
             if not self._is_well(host):
                 host.troubled_at = kernel.now + _TROUBLE_CHECK_S
+            others = [other for other in self.hosts if other is not host]
+            if any(network.reaches(host, other) or network.reaches(other, host) for other in others):
+                host.reachable_at = kernel.now
         kernel.after(_TROUBLE_CHECK_S, self._note_trouble)
 
     def _has_disk_error(self, process: Process) -> bool:
@@ -223,8 +222,6 @@ class World:
         if event == "leadership" and "mine=True" in values:
             self.leaders[host.site] = host
             self.elected_at = kernel.now
-        elif event == "connected to a server":
-            self._have_connected.add(host)
         elif event.startswith("autopilot removed a dead server"):
             self.removed_servers.add(name)
         elif event == "removed a server from the cluster":
@@ -239,7 +236,6 @@ class World:
         self.note(f"{unit} {text}")
         if unit.name == "agent":
             self.excuse(unit.machine)
-            self._have_connected.discard(unit.machine)
 
     def _base_settings(self, host: Host) -> dict[str, object]:
         servers = self.servers(host.site)

@@ -44,15 +44,19 @@ class Program:
 
 
 class Lock:
-    """The lock under `prefix`, or with a `limit` above 1 a semaphore. Its keys are in the datacenter `site`."""
+    """The lock under `prefix`, or with a `limit` above 1 a semaphore. Its keys are in the datacenter `site`.
 
-    def __init__(self, world: World, prefix: str, site: str, limit: int = 1) -> None:
+    Without `has_ttl`, only the failure of its node ends a session.
+    """
+
+    def __init__(self, world: World, prefix: str, site: str, limit: int = 1, *, has_ttl: bool = True) -> None:
         self.key = f"{prefix}/.lock"
         self.acquisitions = 0
         self._world = world
         self._prefix = prefix
         self._site = site
         self._limit = limit
+        self._has_ttl = has_ttl
         self._flags = f"flags={LOCK_FLAGS if limit == 1 else SEMAPHORE_FLAGS}"
         self._programs: list[Program] = []
         self._renewed: set[str] = set()
@@ -65,18 +69,22 @@ class Lock:
             options = {"TTL": f"{ttl_s}s", "Behavior": "release" if self._limit == 1 else "delete"}
             if host.site != self._site:
                 options["Node"] = self._world.servers(self._site)[0].name
+            elif not self._has_ttl:
+                options["TTL"] = ""
             created_at = kernel.now
             created = client.put(f"/v1/session/create?dc={self._site}", options)
             if created.status != 200:
                 continue
             session = created.json["ID"]
             self._renewed.add(session)
-            kernel.process.start_thread(partial(self._renew, Client(host), session, ttl_s))
+            if options["TTL"]:
+                kernel.process.start_thread(partial(self._renew, Client(host), session, ttl_s))
             if self._acquire(client, session):
                 self._run_program(client, session, created_at, rng.choice((2, 20, 200, 200)))
                 self._release(client, session)
             self._renewed.discard(session)
-            client.put(f"/v1/session/destroy/{session}?dc={self._site}")
+            while client.put(f"/v1/session/destroy/{session}?dc={self._site}").status != 200 and not options["TTL"]:
+                sleep(1)
 
     def end_programs(self) -> None:
         """Make the running programs end, because the run has calmed down."""

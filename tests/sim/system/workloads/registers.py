@@ -29,10 +29,13 @@ class Registers:
         client = Client(host)
         while True:
             sleep(rng.expovariate(1 / pause_s))
-            key = f"register/{self._world.epoch}/{rng.randrange(KEYS)}"
+            key = self.draw_key(rng)
             if rng.random() < 0.4:
                 self.write(client, key, rng.choice((None, self._latest.get(key))))
             self.read(client, key, rng.choice(("", "", "&consistent", "&stale")))
+
+    def draw_key(self, rng: random.Random) -> str:
+        return f"register/{self._world.epoch}/{rng.randrange(KEYS)}"
 
     def write(self, client: Client, key: str, replaced: Op | None = None) -> bool:
         """Write a new value, with a check-and-set if it must replace the result of a read."""
@@ -97,10 +100,10 @@ class Registers:
 
 
 def write_large_values(host: Host, rng: random.Random) -> None:
+    """Write enough to fill the buffers towards a server that takes nothing."""
     client = Client(host)
-    while True:
-        sleep(rng.uniform(2, 8))
-        client.put(f"/v1/kv/large/{rng.randrange(3)}", rng.randbytes(8).ljust(rng.randrange(20_000, 250_000)))
+    for _ in range(rng.randint(1, 5)):
+        client.put(f"/v1/kv/large/{rng.randrange(3)}", rng.randbytes(8).ljust(rng.randrange(100_000, 500_000)))
 
 
 def _now_ns() -> int:
