@@ -13,6 +13,8 @@ from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
+DROP_INS = "/run/systemd/system/rostra.service.d"
+
 
 @pytest.fixture(scope="module")
 def cluster(lab, wheelhouse):
@@ -84,6 +86,48 @@ def test_renamed_hosts_are_refused_and_still_start_after_a_reboot(ansible):
     hosts_of(ansible, "rostra_servers")["s01"]["rostra_node_name"] = "s1"
     hosts_of(ansible, "rostra_agents")["api-01"]["rostra_node_name"] = "api-1"
     assert set(ansible.changed(play(ansible, "site")).values()) == {(0, 0)}
+
+
+def test_listeners_that_the_node_could_not_open_are_refused(ansible):
+    api = hosts_of(ansible, "rostra_agents")["api-1"]
+    api["rostra_http_port"] = 9090  # the application's
+    api["rostra_config"] = {"addresses": {"dns": "10.77.0.250"}}
+
+    output = refusal(ansible, "--limit=api-1")
+
+    assert "127.0.0.1:9090 (ports.http), because another program uses that port" in output
+    assert "10.77.0.250:8600 (ports.dns), because the host does not have that address" in output
+
+
+def test_play_repairs_an_agent_that_keeps_failing_to_start(ansible):
+    api = ansible.lab.hosts["api-1"]
+    delay = "[Service]\nRestartSec=15"
+    api.said("sh", "-c", f"mkdir -p {DROP_INS}; echo '{delay}' > {DROP_INS}/delay.conf; systemctl daemon-reload")
+    api.said("sed", "-i", 's/"http": 8500/"http": 9090/', "/etc/rostra.d/rostra.json")
+    api.said("systemctl", "stop", "rostra")
+    try:
+        assert api.call("systemctl", "start", "rostra").returncode != 0
+
+        play(ansible, "site", "--limit=api-1")
+    finally:
+        api.said("sh", "-c", f"rm -r {DROP_INS}; systemctl daemon-reload")
+
+    assert api.said("systemctl", "is-active", "rostra") == "active\n"
+
+
+def test_under_ansible_runner_the_recovery_key_stays_out_of_a_temporary_project(ansible):
+    job = ansible.lab.directory / "job"
+    (job / "project").mkdir(parents=True)
+    (job / "project/site.yml").write_text("- import_playbook: rostra.rostra.site\n")
+    server = ansible.lab.hosts["s1"]
+
+    done = ansible.run_job(job, "site.yml", "-e rostra_replace_recovery_key=true")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "The recovery key is only in /etc/rostra/new-recovery.key on s1" in done.stdout
+    assert not list(job.rglob("*.key"))
+    assert "The recovery key is in " in play(ansible, "site", "--limit=s1").stdout
+    assert server.call("test", "-e", "/etc/rostra/new-recovery.key").returncode == 1
 
 
 def test_misspelt_variables_delete_nothing(ansible):

@@ -45,6 +45,10 @@ def test_value_from_vault_is_hidden_under_any_name_and_so_is_every_previous_valu
     ]
 
 
+def test_value_from_vault_is_hidden_in_an_error_that_has_changed_its_letter_case():
+    assert diffs.redacted('protocol "tiger" is not supported', ["Tiger"]) == 'protocol "(hidden)" is not supported'
+
+
 def test_diff_of_entries_hides_values_from_vault_and_previous_values():
     diff = '--- a/b\n+++ a/b\n-  "X": "old",\n-    "item"\n-  "Set": {\n+  "X": "tiger",\n+  "Y": "new"\n'
     hidden = '--- a/b\n+++ a/b\n-  "X": (hidden)\n-    (hidden)\n-  "Set": {\n+  "X": "(hidden)",\n+  "Y": "new"\n'

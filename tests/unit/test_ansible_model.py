@@ -5,6 +5,7 @@ import copy
 import json
 import random
 import re
+import tempfile
 from typing import Any, NamedTuple
 
 import pytest
@@ -208,7 +209,9 @@ def test_tasks_read_only_the_model_and_only_values_that_it_has():
     assert set(re.findall(r"rostra_model\.(\w+)", text)) - known == set()
     conditions = re.findall(r"(?m)^ *(?:when|that|until): (.*)", text)
     expressions = re.sub(r"'[^']*'", "", " ".join(re.findall(r"(?s)\{[{%].*?[%}]\}", text) + conditions))
-    assert set(re.findall(r"(?<![.\w])rostra_\w+", expressions)) & variables.SPECS.keys() == {"rostra_operator_host"}
+    assert set(re.findall(r"(?<!\w)(?<!\w[.])rostra_\w+", expressions)) & variables.SPECS.keys() == {
+        "rostra_operator_host"
+    }
 
 
 def test_all_problems_are_reported_together_and_each_once():
@@ -221,6 +224,16 @@ def test_all_problems_are_reported_together_and_each_once():
         "s1, s2, s3, web, db: rostra_intentions[0] has the unknown field dest:"
         " use source, destination, action, description, state",
     ]
+
+
+def test_errors_in_several_items_of_a_variable_are_reported_together():
+    wrong = [DENY | {"actoin": "deny"}, DENY, {"source": "web"}, *[DENY | {"action": "no"}] * 20]
+    problems = check({"rostra_intentions": wrong, "rostra_kv": {"a": None, "b//c": "d"}}).problems
+    assert "rostra_intentions[0] has the unknown field actoin" in problems
+    assert "rostra_intentions[2] has no destination" in problems
+    assert "and 12 more errors" in problems
+    assert "the key a has no value" in problems
+    assert "the key b//c has two slashes" in problems
 
 
 def test_problem_of_many_hosts_is_one_line():
@@ -254,6 +267,8 @@ def test_play_is_not_stopped_by_a_variable_that_it_does_not_use(scope):
     [
         (DENY | {"source": ["batch", "cron"]}, ["batch", "cron"]),
         (DENY | {"source": "['batch', 'cron']"}, ["batch", "cron"]),
+        (DENY | {"source": "[batch, cron]"}, ["batch", "cron"]),
+        (DENY | {"source": "[batch]"}, ["batch"]),
         (DENY | {"source": "batch, cron"}, ["batch, cron", "batch", "cron"]),
         (DENY | {"source": "batch,cron", "action": "allow"}, ["batch,cron"]),
     ],
@@ -268,8 +283,20 @@ def test_several_sources_get_one_intention_each_and_a_comma_allows_nobody_else(i
     assert ("is one name" in checked.warnings) is ("," in sources[0])
 
 
-def test_block_denies_each_of_several_callers():
-    checked = check({"rostra_block_source": ["a", "b"]}, scope="block")
+@pytest.mark.parametrize("source", ["batch cron", "batch;cron", "batch|cron"])
+def test_deny_of_names_with_another_separator_gets_a_warning(source):
+    assert "It denies none of its parts" in check({"rostra_intentions": [DENY | {"source": source}]}).warnings
+
+
+def test_list_as_text_needs_no_quotes():
+    checked = check({"rostra_history_prefixes": "[app/, db/]", "rostra_lost": "[s2,s3]"})
+    assert checked.models["s1"]["history_prefixes"] == ["app/", "db/"]
+    assert checked.models["s1"]["lost"] == ["s2", "s3"]
+
+
+@pytest.mark.parametrize("sources", [["a", "b"], "[a,b]"])
+def test_block_denies_each_of_several_callers(sources):
+    checked = check({"rostra_block_source": sources}, scope="block")
     assert checked.models["db"]["blocked_pairs"] == [["a", "*"], ["b", "*"]]
     assert "rostra_block_source" in check(scope="block").problems
 
@@ -361,6 +388,9 @@ MEMBER = {
         ({"rostra_user": "mesh"}, {}, "set `rostra_user: rostra`"),
         ({"rostra_data_dir": "/srv/rostra"}, {"is_new": True, "certified_name": ""}, "move that directory"),
         ({"rostra_bind_address": "127.0.0.9"}, {"lacks_address": True}, "has no address 127.0.0.9"),
+        ({"rostra_config": {"data_dir": "/srv/rostra"}}, {}, "remove data_dir"),
+        ({"rostra_config": {"data_dir": "/var/lib/rostra/"}}, {}, None),
+        ({}, {"unusable_listeners": [["dns", "0.0.0.0", 53, "another program uses it"]]}, "0.0.0.0:53 (ports.dns)"),
         ({}, {"has_raft_log": True, "configured": {"server": True}}, "list the host in rostra_servers again"),
         ({}, {"configured": {"server": True}}, None),
         ({"rostra_node_name": "db-01"}, {"certified_name": ""}, None),
@@ -414,18 +444,27 @@ def test_limited_run_names_the_hosts_that_lack_a_new_address():
     assert "list of servers may lack s3. Run this play with --limit s1,s2,web,db" in line
 
 
+TEMPORARY = f"{tempfile.gettempdir()}/job"
+
+
 @pytest.mark.parametrize(
-    ("directory", "names", "environ", "is_chosen", "lasts"),
+    ("here", "chosen", "names", "artifacts", "lasts"),
     [
-        ("/project", [], {}, False, True),
-        (str(variables.COLLECTION / "playbooks"), [], {}, True, False),
-        ("/project", ["awx_job_id"], {}, False, False),
-        ("/project", [], {"AWX_ISOLATED_DATA_DIR": "/runner/artifacts/1"}, False, False),
-        ("/project", [], {"AWX_ISOLATED_DATA_DIR": "/srv/job/artifacts/1"}, False, True),
-        ("/runner/project", [], {}, False, False),
-        ("/mnt/keys", ["awx_job_id"], {}, True, True),
+        ("/project", "", [], "", True),
+        ("/project", str(variables.COLLECTION / "playbooks"), [], "", False),
+        ("/project", "", ["awx_job_id"], "", False),
+        ("/project", "", [], "/runner/artifacts/1", False),
+        ("/project", "/project/keys", [], "/runner/artifacts/1", True),
+        ("/srv/job/project", "", [], "/srv/job/artifacts/1", True),
+        ("/srv/runner_di_x", "", [], "/srv/job/artifacts/1", False),
+        (f"{TEMPORARY}/project", "", [], f"{TEMPORARY}/artifacts/1", False),
+        (f"{TEMPORARY}/project", "", [], "", True),
+        ("/runner/project", "", [], "", False),
+        ("/runner/project", "/runner/project/keys", ["awx_job_id"], "", False),
+        ("/runner/project", "/mnt/keys", ["awx_job_id"], "", True),
     ],
 )
-def test_recovery_key_goes_only_to_a_directory_that_lasts(directory, names, environ, is_chosen, lasts):
-    reason = plugin("plugin_utils.controller").why_not_lasting(directory, names, environ, is_chosen=is_chosen)
-    assert (reason == "") is lasts
+def test_recovery_key_goes_only_to_a_directory_that_lasts(here, chosen, names, artifacts, lasts):
+    why_not_lasting = plugin("plugin_utils.controller").why_not_lasting
+    environ = {"AWX_ISOLATED_DATA_DIR": artifacts} if artifacts else {}
+    assert (why_not_lasting(chosen or here, here, names, environ, is_chosen=bool(chosen)) == "") is lasts

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import zipfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,12 +36,13 @@ class Ansible:
 
     def play(self, name: str, *words: str) -> subprocess.CompletedProcess[str]:
         """A playbook of the collection, or the one at a path."""
-        with self._begin(name, *words) as playing:
-            try:
-                out, err = playing.communicate(timeout=self.timeout_s * PATIENCE)
-            finally:
-                playing.kill()
-        return subprocess.CompletedProcess(playing.args, playing.returncode, out, err)
+        return self._finish(self._begin(name, *words))
+
+    def run_job(self, directory: Path, playbook: str, options: str) -> subprocess.CompletedProcess[str]:
+        """Run a playbook in `directory/project` with ansible-runner."""
+        runner = str(Path(sys.executable).with_name("ansible-runner"))
+        command_line = f"--cmdline=-i {self._inventory_file()} {options}"
+        return self._finish(self._start(runner, "run", str(directory), f"--playbook={playbook}", command_line))
 
     def break_off(self, name: str, task: str) -> None:
         """Run a playbook and kill it as soon as one host has finished the given task."""
@@ -55,8 +57,23 @@ class Ansible:
         assert f" : {task}" in said, said
 
     def _begin(self, name: str, *words: str) -> subprocess.Popen[str]:
+        play = name if "/" in name else f"rostra.rostra.{name}"
+        return self._start(str(ANSIBLE / "ansible-playbook"), "-i", self._inventory_file(), play, *words)
+
+    def _finish(self, playing: subprocess.Popen[str]) -> subprocess.CompletedProcess[str]:
+        with playing:
+            try:
+                out, err = playing.communicate(timeout=self.timeout_s * PATIENCE)
+            finally:
+                playing.kill()
+        return subprocess.CompletedProcess(playing.args, playing.returncode, out, err)
+
+    def _inventory_file(self) -> str:
         file = self.lab.directory / "hosts.yml"
         file.write_text(json.dumps(self.inventory))
+        return str(file)
+
+    def _start(self, *command: str) -> subprocess.Popen[str]:
         ssh = "-o ControlMaster=auto -o ControlPersist=30 -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
         env = {
             **{name: value for name, value in os.environ.items() if not name.startswith(("ANSIBLE_", "PYTHON", "PWD"))},
@@ -72,10 +89,10 @@ class Ansible:
             "ANSIBLE_HOME": str(self.lab.directory / "ansible"),
             "ANSIBLE_NOCOLOR": "1",
             "LC_ALL": "C.UTF-8",
+            "PATH": f"{ANSIBLE}:{os.environ['PATH']}",
         }
-        play = name if "/" in name else f"rostra.rostra.{name}"
         return subprocess.Popen(
-            hosts.in_namespace(self.lab.controller, [str(ANSIBLE / "ansible-playbook"), "-i", str(file), play, *words]),
+            hosts.in_namespace(self.lab.controller, command),
             cwd=self.lab.directory,
             env=env,
             stdout=subprocess.PIPE,

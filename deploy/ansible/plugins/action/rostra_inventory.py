@@ -99,7 +99,7 @@ class ActionModule(ActionBase):
         model = self._vars["rostra_model"]
         directory = os.path.normpath(os.path.join(model["here"], model["recovery_key_dir"]))
         is_chosen = model["recovery_key_dir"] != "." or "rostra_recovery_key_dir" in self._raw(self._host)
-        obstacle = why_not_lasting(directory, self._vars, os.environ, is_chosen=is_chosen)
+        obstacle = why_not_lasting(directory, model["here"], self._vars, os.environ, is_chosen=is_chosen)
         return {"directory": directory, "obstacle": obstacle}
 
     def _summarize(self) -> Json:

@@ -17,6 +17,11 @@ from .shapes import as_list, field
 #: {key: its block} of the switches that are on for a new host. Older releases refuse some of them.
 NEW_HOST_SWITCHES = {"mesh": "offline_start", "http": "offline_start", "replace_forwarded_headers": "proxy"}
 NEW_SITE_RECONNECT_TIMEOUT = "168h"
+#: {key in `ports`: the setting with its default address}
+_LISTENERS = {
+    **dict.fromkeys(("http", "https", "dns", "grpc", "grpc_tls"), "client_addr"),
+    **dict.fromkeys(("serf_lan", "server"), "bind_addr"),
+}
 
 
 def kept_settings(config_dir: Path, data_dir: Path) -> dict[str, Any]:
@@ -63,6 +68,18 @@ def definition_ids(config: Mapping[str, Any]) -> dict[str, list[str]]:
         ]
         for kind in ("services", "checks")
     }
+
+
+def listeners(config: Mapping[str, Any]) -> list[list[Any]]:
+    """Return the name, address and port of each listener that a configuration sets. An address may be a template."""
+    found = []
+    for name, key in _LISTENERS.items():
+        port = _at(config, "ports", name)
+        addresses = config.get(name) if name == "serf_lan" else _at(config, "addresses", name)
+        is_used = name != "server" or config.get("server")
+        if is_used and isinstance(port, int) and 0 < port <= 65535:
+            found += [[name, address, port] for address in str(addresses or config.get(key)).split()]
+    return found
 
 
 def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:

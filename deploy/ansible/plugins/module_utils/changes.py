@@ -39,8 +39,9 @@ def redacted(text: str, vault_values: Collection[str] | None) -> str:
         for _depth in range(2):  # a key's value may be JSON itself
             found |= {json.dumps(one, ensure_ascii=escapes)[1:-1] for one in found for escapes in (True, False)}
         forms |= found
-    for form in sorted((form for form in forms if form and form in text), key=len, reverse=True):
-        text = re.sub(rf"(?<![^\W_]){re.escape(form)}(?![^\W_])", HIDDEN, text)
+    lowered = text.lower()
+    for form in sorted((form for form in forms if form and form.lower() in lowered), key=len, reverse=True):
+        text = re.sub(rf"(?i)(?<![^\W_]){re.escape(form)}(?![^\W_])", HIDDEN, text)
     return text
 
 

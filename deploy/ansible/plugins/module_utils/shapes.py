@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 def as_list(value: Any) -> list[Any]:
     """Return a value as a list. An empty value has no items, and any other scalar or mapping is the only item."""
     if isinstance(value, str) and value.lstrip().startswith("["):  # from an INI file or -e
-        for parse in (json.loads, ast.literal_eval):
+        for parse in (json.loads, ast.literal_eval, _unquoted_items):
             with suppress(ValueError, SyntaxError, TypeError):
                 value = parse(value.strip())
                 break
@@ -59,3 +60,10 @@ def key_name(key: object) -> str:
     if "//" in name:
         raise ValueError(f"the key {key} has two slashes in a row: remove one")
     return name
+
+
+def _unquoted_items(text: str) -> list[str]:
+    """Return the items of a flat list in YAML's style, such as `[batch, cron]`. Raises ValueError."""
+    if not re.fullmatch(r"\[[^][{}]*\]", text):
+        raise ValueError(text)
+    return [item.strip().strip("'\"") for item in text[1:-1].split(",") if item.strip()]

@@ -28,6 +28,11 @@ options:
     description: The address at which the node will listen.
     type: str
     required: true
+  listeners:
+    description: The name, address and port of each listener in the wanted configuration.
+    type: list
+    elements: raw
+    default: []
   server:
     description: Whether the host is a server.
     type: bool
@@ -65,7 +70,7 @@ from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import definition_ids, kept_settings
+from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import definition_ids, kept_settings, listeners
 from ansible_collections.rostra.rostra.plugins.module_utils.host_files import HostFiles, link_target
 from ansible_collections.rostra.rostra.plugins.module_utils.installation import Installation
 
@@ -73,6 +78,8 @@ PYTHONS = ("/usr/bin/python3", "python3.14", "python3.13", "python3.12", "python
 UNITS = Path("/etc/systemd/system")
 #: The units' sandbox hides these directories.
 HIDDEN = ("/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/")  # noqa: S108
+#: The state of a listening socket in /proc/net/tcp.
+LISTENING = "0A"
 PROBE = """
 import hashlib, importlib.util, json, os, sys
 try:
@@ -217,7 +224,7 @@ def configured(config_dir: Path) -> dict[str, Any]:
     names = ("datacenter", "data_dir", "bind_addr", "retry_join", "max_feature_level", "server")
     found = {name: config[name] for name in names if name in config}
     found["has_data"] = os.path.exists(f"{config.get('data_dir')}/node-id")
-    return {**found, **definition_ids(config)}
+    return {**found, **definition_ids(config), "listeners": listeners(config)}
 
 
 def owner_of(path: Path) -> str:
@@ -228,16 +235,42 @@ def owner_of(path: Path) -> str:
         return ""
 
 
-def lacks_address(address: str) -> bool:
-    """Return whether this is an IP address at which the host cannot listen."""
+def bind_error(address: str, port: int, kind: int = socket.SOCK_STREAM) -> int:
+    """Return the error number of binding to an IP address. It is 0 on success, and for any other kind of address."""
     try:
-        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
-            probe.bind((str(ipaddress.ip_address(address)), 0))
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind) as probe:
+            if kind == socket.SOCK_STREAM:  # closed connections do not keep the agent from listening
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if ":" in address:
+                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            probe.bind((str(ipaddress.ip_address(address)), port))
     except ValueError:
-        return False
+        return 0
     except OSError as error:
-        return error.errno == errno.EADDRNOTAVAIL
-    return False
+        return error.errno
+    return 0
+
+
+def ports_of_user(uid: int) -> set[int]:
+    """Return the TCP ports on which a user's processes listen."""
+    rows = [line.split() for table in ("tcp", "tcp6") for line in read(f"/proc/net/{table}").splitlines()[1:]]
+    return {int(row[1].rpartition(":")[2], 16) for row in rows if row[3] == LISTENING and int(row[7]) == uid}
+
+
+def unusable_listeners(wanted: list[list[Any]], previous: list[list[Any]], data_dir: Path) -> list[list[Any]]:
+    """Return each new listener that an existing node could not open, with the reason."""
+    new = [listener for listener in wanted if listener not in previous]
+    if not new or not (data_dir / "node-id").exists():
+        return []
+    own_ports = ports_of_user(data_dir.stat().st_uid)  # a restart frees them
+    found = []
+    for name, address, port in new:
+        error = bind_error(address, port) or (name == "dns" and bind_error(address, port, socket.SOCK_DGRAM))
+        if error == errno.EADDRNOTAVAIL:
+            found.append([name, address, port, "the host does not have that address"])
+        elif error == errno.EADDRINUSE and port not in own_ports:
+            found.append([name, address, port, "another program uses that port"])
+    return found
 
 
 def needs_envoy_package(module: AnsibleModule) -> bool:
@@ -267,15 +300,18 @@ def state(module: AnsibleModule) -> dict[str, Any]:
         "needs_activation": not os.path.lexists(installation.directory / "current"),
     }
     directories = (installation.directory, config_dir, data_dir)
+    previous = configured(config_dir)
+    previous_listeners = previous.pop("listeners", [])
     return {
         **needs,
         "needs_installation": bool(pending.diffs) or any(needs.values()),
         "anchors": anchors(data_dir),
         **certificate(module, data_dir / "tls/issued.pem", wanted["python"]),
-        "configured": configured(config_dir),
+        "configured": previous,
+        "unusable_listeners": unusable_listeners(module.params["listeners"], previous_listeners, data_dir),
         "has_raft_log": (data_dir / "server/raft").exists(),
         "data_owner": owner_of(data_dir / "tls/node.key"),
-        "lacks_address": lacks_address(module.params["address"]),
+        "lacks_address": bind_error(module.params["address"], 0) == errno.EADDRNOTAVAIL,
         "active_version": link_target(installation.directory / "current") or "",
         "kept_settings": kept_settings(config_dir, data_dir),
         "imported_services": imported_services(config_dir),
@@ -295,6 +331,7 @@ def state(module: AnsibleModule) -> dict[str, Any]:
 def main() -> None:
     types = {"python": "str", "installation": "dict", "envoy_package": "str", "address": "str", "server": "bool"}
     options = {name: {"type": kind, "required": True} for name, kind in types.items()}
+    options["listeners"] = {"type": "list", "elements": "raw", "default": []}
     module = AnsibleModule(argument_spec=options, supports_check_mode=True)
     found = state(module)
     needs_python = found["needs_file"] or module.params["installation"]["is_packaged"]

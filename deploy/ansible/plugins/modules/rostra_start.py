@@ -103,7 +103,7 @@ def reload(module: AnsibleModule) -> None:
         status, _output, problems = run(module, program, "validate", "-quiet", installation["config_dir"])
         if status:
             module.fail_json(msg=f"the agent keeps its previous configuration: {problems.strip()}")
-        systemctl(module, "reload", "rostra.service")
+        systemctl(module, "reload-or-restart", "rostra.service")  # it may be between two failed starts
     if pending := re.findall(r"[^ ]+(?= [(]needs a restart)|and [0-9]+ more", errors):
         module.warn(
             f"{module.params['host']} needs a restart to apply {', '.join(pending)}. Run the play rostra.rostra.restart"

@@ -10,7 +10,7 @@ from typing import Any
 from ..module_utils.api import text_of
 from ..module_utils.intentions import expanded
 from ..module_utils.shapes import as_list, field, key_name, names_in, with_field
-from .variables import DEFAULTS, PREFIX, Invalid, Variables
+from .variables import DEFAULTS, PREFIX, Invalid, Variables, together
 
 INTENTIONS = "service-intentions"
 #: The primary's servers write these for all sites.
@@ -70,9 +70,15 @@ def remarks(values: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each name that is evidently a list."""
     for variable in ("intentions", "peer_intentions"):
         for one in values.get(variable) or ():
-            for name in (name for name in (one["source"], one["destination"]) if "," in name):
-                effect = "The play also denies each part" if one["action"] == "deny" else "It allows none of its parts"
-                yield f'{PREFIX}{variable}: "{name}" is one name. {effect}. Write a list: [{name}]'
+            is_deny = one["action"] == "deny"
+            for name in (one["source"], one["destination"]):
+                parts = re.findall(r"[^\s;|]+", name)
+                said = f'{PREFIX}{variable}: "{name}" is one name'
+                if "," in name:
+                    effect = "The play also denies each part" if is_deny else "It allows none of its parts"
+                    yield f"{said}. {effect}. Write a list: [{name}]"
+                elif is_deny and len(parts) > 1:
+                    yield f"{said}. It denies none of its parts. For several, write a list: [{', '.join(parts)}]"
     for prefix in (prefix for prefix in values.get("history_prefixes", ()) if "," in prefix):
         yield f'rostra_history_prefixes: "{prefix}" is one prefix. For several, write a list: [{prefix}]'
 
@@ -128,7 +134,7 @@ def _with_single_names(entry: Json) -> Json:
     sources = []
     for source in as_list(field(entry, "Sources")):
         name = field(source, "Name") if isinstance(source, dict) else None
-        if isinstance(name, list) or "," in str(name):
+        if isinstance(name, list) or "," in str(name) or str(name).startswith("["):
             names = names_in(name, is_denied=field(source, "Action") == "deny")
             sources += [with_field(source, "Name", one) for one in names]
         else:
@@ -138,12 +144,19 @@ def _with_single_names(entry: Json) -> Json:
 
 def _keys(values: Json) -> Json:
     keys = {}
+    errors = []
     for key, value in values.items():
-        name = key_name(key)
+        try:
+            name = key_name(key)
+        except ValueError as error:
+            errors.append(str(error))
+            continue
         if not name or value is None:
-            raise ValueError(f'the key {key} has no value: write "" for an empty one' if name else "a key has no name")
-        if keys.setdefault(name, value) != value:
-            raise ValueError(f"the key {name} is listed twice: remove one")
+            errors.append(f'the key {key} has no value: write "" for an empty one' if name else "a key has no name")
+        elif keys.setdefault(name, value) != value:
+            errors.append(f"the key {name} is listed twice: remove one")
+    if errors:
+        raise ValueError(together(errors))
     return keys
 
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
+from ..module_utils.agent_config import listeners, merged
 from ..module_utils.shapes import as_list, field, names_in
 from . import content
 from .variables import COLLECTION, DEFAULTS, OF_OTHER_ROLES, PREFIX, SPECS, Invalid, Variables, convert
@@ -294,6 +295,11 @@ class Node:
     @cached_property
     def listen_address(self) -> str:
         return str(self.config.get("bind_addr", self.known("bind_address", "")))
+
+    @cached_property
+    def listeners(self) -> list[list[Any]]:
+        wanted = self.known("agent_config", None)
+        return listeners(merged(wanted["settings"], wanted["overrides"])) if wanted else []
 
     @cached_property
     def agent_config(self) -> Json:

@@ -93,6 +93,9 @@ def obstacles_to_start(model: Json, host: Json) -> Iterator[str]:
             f"rostra_data_dir: the node's data is in {previous['data_dir']}: stop its units and move that directory to"
             f" {wanted['data_dir']}, or restore the variable"
         )
+    usable = [os.path.normpath(path) for path in (model["data_dir"], previous.get("data_dir", ""))]
+    if name and os.path.normpath(str(wanted["data_dir"])) not in usable:
+        yield f"rostra_config: the node's data is in {model['data_dir']}: remove data_dir, and use rostra_data_dir"
     if (owner := host.get("data_owner")) and owner != model["user"]:
         yield (
             f"rostra_user: {model['user']} cannot read the node's data, which belongs to {owner}:"
@@ -103,6 +106,12 @@ def obstacles_to_start(model: Json, host: Json) -> Iterator[str]:
             f"rostra_bind_address: the host has no address {wanted['bind_addr']}, so the node would not start:"
             " configure that address first, or set one that it has"
         )
+    for listener, address, port, reason in host.get("unusable_listeners", ()) if name else ():
+        if address != wanted["bind_addr"] or not host["lacks_address"]:
+            yield (
+                f"the node would not start with a listener on {address}:{port} (ports.{listener}), because {reason}:"
+                " correct that first, or choose another address or port"
+            )
 
 
 def lost_objects(model: Json, host: Json, name: str) -> bool:

@@ -40,6 +40,7 @@ _COMMA_SEPARATED = (
     "rostra_outbound_only_datacenters",
     "rostra_consul_cluster_addresses",
 )
+_NAMED_ERRORS_MAX = 10
 _TYPE_NAMES = {
     "bool": "true or false",
     "int": "a whole number",
@@ -89,7 +90,15 @@ def convert(name: str, value: Any, spec: Mapping[str, Any]) -> Any:
         return value
     if kind == "list":
         of_items = {**spec, "type": spec["elements"]}
-        items = [convert(f"{name}[{number}]", item, of_items) for number, item in enumerate(as_list(value))]
+        items = []
+        errors = []
+        for number, item in enumerate(as_list(value)):
+            try:
+                items.append(convert(f"{name}[{number}]", item, of_items))
+            except Invalid as error:
+                errors.append(str(error))
+        if errors:
+            raise Invalid(together(errors))
         return [item for item in items if item is not None]
     if kind in ("str", "path"):
         return _text(name, "" if is_empty or value is False else value, spec)
@@ -105,6 +114,12 @@ def convert(name: str, value: Any, spec: Mapping[str, Any]) -> Any:
     except (TypeError, ValueError):
         pass
     raise _wrong_type(name, value, kind)
+
+
+def together(errors: list[str]) -> str:
+    """Return the errors in one variable's items as one message."""
+    others = [f"and {len(errors) - _NAMED_ERRORS_MAX} more errors"] if len(errors) > _NAMED_ERRORS_MAX else []
+    return "; ".join(errors[:_NAMED_ERRORS_MAX] + others)
 
 
 def _text(name: str, value: Any, spec: Mapping[str, Any]) -> str:

@@ -1,13 +1,13 @@
 ---
 # Brings a secret from one node to another, sealed with the key of the one that gets it: the controller cannot read it.
-# `rostra_handed`: from, file, to, and as. The file that it makes is for root alone.
+# `rostra_handed`: from, file, to (this host), and as. The file that it makes is for root alone.
 - name: Read the receiving node's certificate
   ansible.builtin.command: # nothing else of the file: the agent's user could make it a link to a secret
     argv: # noqa: command-instead-of-module
       - sed
       - -n
       - /BEGIN CERTIFICATE/,/END CERTIFICATE/p
-      - "{{ hostvars[rostra_handed.to].rostra_data_dir | default(rostra_model.data_dir) }}/tls/issued.pem"
+      - "{{ rostra_model.data_dir }}/tls/issued.pem"
   changed_when: false
   check_mode: false
   delegate_to: "{{ rostra_handed.to }}"

@@ -5,5 +5,6 @@
     installation: "{{ rostra_model.installation }}"
     envoy_package: "{{ rostra_model.envoy_package | basename }}"
     address: "{{ rostra_model.listen_address }}"
+    listeners: "{{ rostra_model.listeners }}"
     server: "{{ rostra_model.is_server }}"
   register: rostra_looked
