@@ -30,6 +30,10 @@ _COMPARED_MAX = 32
 #: The rule for other fields without effect. `intention lint` omits it, because its findings fail a pipeline.
 _HARMLESS = "no-effect"
 _NAME_FIELDS = frozenset({"Name", "Service", "ServiceSubset", "Peer", "Datacenter"})
+#: The blocks whose name fields refer to services or sites. Elsewhere, as for a query parameter, any name may be right.
+_BLOCKS_OF_SERVICES = frozenset(
+    {"Sources", "Services", "Consumers", "Destination", "Redirect", "Splits", "Targets", "Overrides"}
+)
 
 
 class LintWarning(NamedTuple):
@@ -112,7 +116,9 @@ def _mistyped_names(value: object, at: Path = ()) -> Iterator[LintWarning]:
         for key, inner in value.items():
             if key in _NAME_FIELDS and isinstance(inner, str):
                 yield from padded(inner, (*at, key))
-                yield from listed_names(inner, (*at, key))
+                blocks = [step for step in at if isinstance(step, str)]
+                if not blocks or blocks[-1] in _BLOCKS_OF_SERVICES:
+                    yield from listed_names(inner, (*at, key))
             elif key != "Meta":
                 yield from _mistyped_names(inner, (*at, key))
     elif isinstance(value, list | tuple):

@@ -266,3 +266,10 @@ def test_name_that_is_evidently_a_list_gets_a_warning(agent, rostra_cli, tmp_pat
     assert warning in rostra_cli("config", "validate", str(tmp_path)).err
     agent.on("PUT", "/v1/operator/overrides/intention", True)
     assert warning in rostra_cli("link", "block", name, "db").err
+
+
+def test_lint_passes_query_parameters_and_headers_that_look_like_lists(rostra_cli, tmp_path):
+    route = {"Match": {"HTTP": {"QueryParam": [{"Name": "[filter][id]", "Present": True}]}}}
+    route["Destination"] = {"RequestHeaders": {"Set": {"Service": "a, b"}}}
+    given = (entry("service-defaults", "db", Protocol="http"), entry("service-router", "db", Routes=[route]))
+    assert "No findings" in rostra_cli("intention", "lint", files(tmp_path, *given)).out
