@@ -42,6 +42,7 @@ _SAFE = shapes.header_tests({"Methods": ("GET", "HEAD", "OPTIONS")})
 _EVENTS = {"name": "accept", "string_match": {"contains": "text/event-stream", "ignore_case": True}}
 _GRPC = {"name": "content-type", "string_match": {"prefix": "application/grpc"}}
 _DEADLINE = {"name": "grpc-timeout", "present_match": True}
+#: Without this timer, the server's error at the deadline could arrive first, and would count towards ejection.
 _UNTIL_DEADLINE = {"grpc_timeout_header_max": "0s"}
 _ELSEWHERE = {
     "name": "envoy.retry_host_predicates.previous_hosts",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import struct
 import threading
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -17,7 +18,7 @@ from grpclib.exceptions import GRPCError
 from tests.support.collector import Collector
 from tests.support.everyday_traffic import ECHO_METHOD, GrpcEcho
 from tests.support.mesh_entries import entry
-from tests.support.processes import eventually, free_port
+from tests.support.processes import eventually, free_port, run
 from tests.support.traffic import ONE_THREAD, caller, flow, needs_envoy, serve, status, write
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, needs_envoy]
@@ -191,6 +192,25 @@ def test_cancelled_call_is_no_failure_but_a_missed_deadline_is(site, connect):
     spans = site.collector.spans
     eventually("the missed deadline has a span", lambda: any(span.duration_us > 4e6 for span in spans), 20)
     assert [span.is_error for span in spans] == [True, True]
+
+
+def test_missed_deadlines_eject_no_instance(site, connect):
+    """The server reports its deadline as an error. curl has no timer of its own, like a client whose timer is late."""
+    connect("sidecars")
+    url = "http://{}:{}".format(*site.addresses["sidecars"]) + ECHO_METHOD
+    headers = ["-Hcontent-type: application/grpc", "-Hte: trailers", "-Hgrpc-timeout: 100m"]
+    curl = ["curl", "-si", "--noproxy", "*", "--http2-prior-knowledge", *headers, "--data-binary", "@-", url]
+    for _ in range(8):
+        assert "grpc-status: 4" in run(curl, stdin=struct.pack("!xI", len(SILENT)) + SILENT).out
+    while site.server.held.acquire(blocking=False):
+        continue
+
+    def counts(name):
+        lines = site.agent.api.get("/v1/agent/metrics/proxies").text.splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(name + "{") and '"web"' in line)
+
+    eventually("the calls are counted", lambda: counts("envoy_cluster_upstream_rq_total") >= 8, 20)
+    assert counts("envoy_cluster_outlier_detection_ejections_enforced_total") == 0
 
 
 @pytest.mark.alone  # Envoy's limits are rates
