@@ -74,7 +74,7 @@ class Service:
         if answer != self.host.address and is_passing and is_spared:
             excuse = "a restore" if world.restored_at > began - CURRENT_S else ""
             world.violate(Promise.AVAILABLE.value, f"a lookup of {self.name} at {source} got {answer}", excuse=excuse)
-        is_dead = self.host.reachable_at < began - DEAD_S
+        is_dead = source is not self.host and self.host.reachable_at < began - DEAD_S
         is_known = source.site == self.host.site and max(world.restored_at, world.elected_at) < began - DEAD_S
         if answer == self.host.address and is_dead and is_known and world.is_spared(source, began - DEAD_S):
             world.violate(Promise.CURRENT.value, f"{source} still finds {self.name}, whose host is unreachable")
