@@ -22,6 +22,7 @@ from rostra.cli.errors import Failed
 from rostra.cli.output import joined, note, tabbed
 from rostra.runtime.clients.client_settings import address_from, choose_token, tls_context
 from rostra.runtime.parsing.inputs import InputError, clean_secret
+from rostra.wire.values.address import split_host_port
 
 _DEFAULT_ADDRESS = "127.0.0.1:8500"
 _TIMEOUT_S = 70.0
@@ -421,12 +422,12 @@ def is_port(text: str) -> bool:
 
 
 def _host_port(text: str, default: int) -> tuple[str, int]:
-    host, colon, port = text.rpartition(":")
-    if text.endswith("]") or not colon:
+    if text.endswith("]") or ":" not in text:
         return text.strip("[]"), default
+    host, port = split_host_port(text)
     if not is_port(port):
         raise Failed(f"{text}: {port!r} is not a port; the address of an agent is host:port")
-    return host.strip("[]"), int(port)
+    return host, int(port)
 
 
 def _reason(error: Exception) -> str:

@@ -24,6 +24,7 @@ from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot
 from rostra.connect_proxy.source import AgentClient, AgentError, Forbidden, Source, read_host_denies
 from rostra.runtime.observability.tracebacks import describe
 from rostra.wire.conventions.serving import PREFERRED, USABLE, worst_status
+from rostra.wire.values.address import split_host_port
 
 EVERY_S: Final = 2.0
 #: An impossible service name, checked to learn the default policy when no intention has the source '*'.
@@ -203,8 +204,8 @@ def _upstream_flag(text: str) -> tuple[str, Address]:
 
 
 def _address(flag: str, text: str) -> Address:
-    host, _, port = text.rpartition(":")
+    host, port = split_host_port(text)
     try:
-        return Address(host.strip("[]") or "127.0.0.1", int(port))
+        return Address(host or "127.0.0.1", int(port))
     except ValueError:
         raise ValueError(f"{flag}={text!r}: not an address with a port") from None

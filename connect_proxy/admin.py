@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from rostra.runtime.network import listeners
+from rostra.wire.values.address import split_host_port
 
 _REQUEST_BYTES_MAX: Final = 8192
 _REQUEST_TIMEOUT_S: Final = 2.0
@@ -21,9 +22,8 @@ _ACCEPT_AGAIN_S: Final = 0.1
 
 def serve_admin(address: str, stats: Callable[[], dict[str, object]]) -> str:
     """Start the server and return its bound address. Raises ValueError or OSError if it cannot listen there."""
-    host, _, port = address.rpartition(":")
-    host = (host or "127.0.0.1").strip("[]")
-    if host == "localhost":
+    host, port = split_host_port(address)
+    if host in ("", "localhost"):
         host = "127.0.0.1"
     if host != "::1" and not host.startswith("127."):
         raise ValueError("only loopback addresses are allowed: the admin endpoint has no authentication")

@@ -10,6 +10,7 @@ import os
 import stat
 
 from rostra.agent.config.problems import LoadState, is_hidden_or_backup
+from rostra.wire.values.text import some_of
 
 SUFFIXES = (".hcl", ".json")
 #: How many skipped entries one warning names.
@@ -43,10 +44,8 @@ def files_in(found: LoadState, directory: str, *, has_format: bool) -> list[str]
         elif not _is_from_init(path):
             skipped.append(f"{name}/" if os.path.isdir(path) else name)
     if skipped:
-        more = f" and {len(skipped) - NAMED_MAX} more" if len(skipped) > NAMED_MAX else ""
         found.warnings.append(
-            f"{directory}: skipped, because only files named *.hcl and *.json are read:"
-            f" {', '.join(skipped[:NAMED_MAX])}{more}"
+            f"{directory}: skipped, because only files named *.hcl and *.json are read: {some_of(skipped, NAMED_MAX)}"
         )
     return files
 

@@ -25,7 +25,7 @@ from rostra.mesh.proxy_config import config_of
 from rostra.server.state.engine.normalize import STATUSES
 from rostra.server.state.engine.rows import ServiceRow
 from rostra.wire.errors import BadRequest, Denied
-from rostra.wire.values.address import host_port, is_address, is_own_address
+from rostra.wire.values.address import host_port, is_address, is_own_address, split_host_port
 from rostra.wire.values.durations import SECOND
 
 INTERVAL_MIN_S = 1.0
@@ -127,7 +127,7 @@ def follow_listener(spec: CheckSpec, proxy: ServiceRow, bind_address: str) -> Ch
     """Point a sidecar's stored default check at its listener, if this host has lost the address that it checks."""
     if (spec.id, spec.name) != (f"service:{proxy.id}:1", SIDECAR_LISTENING):
         return spec
-    host = spec.tcp.rpartition(":")[0].strip("[]")
+    host, _ = split_host_port(spec.tcp)
     if not is_address(host) or is_own_address(host):
         return spec
     return replace(spec, tcp=check_address(listener_address(proxy, bind_address), proxy.port))

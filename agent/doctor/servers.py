@@ -39,7 +39,7 @@ from rostra.wire.reasons import Reason
 from rostra.wire.rpc import check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.dialing import retried_from_routed_address, set_source
-from rostra.wire.values.address import host_port
+from rostra.wire.values.address import host_port, split_host_port
 
 ANSWER_S = 2.5
 SERVERS_MAX = 16
@@ -209,13 +209,13 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: Map
 
     Raises RostraError if the server refuses.
     """
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     connection = FrameConnection()
     is_tls = False
     first = connection.first_frame()
     try:
         async with asyncio.timeout(ANSWER_S):
-            shown = peer_node(await connection.dial(host.strip("[]"), int(port), identity.client_context()))
+            shown = peer_node(await connection.dial(host, int(port), identity.client_context()))
             is_tls = True
             asked = time.time()
             connection.send(hello(protocol, name=identity.node_name, node_id=identity.node_id, **about))

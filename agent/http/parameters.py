@@ -19,6 +19,7 @@ from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request, Response, Route
 from rostra.mesh.fields import Table
 from rostra.wire.errors import BadRequest
+from rostra.wire.values.text import some_of
 
 WARNING_HEADER = "X-Rostra-Warning"
 #: Maximum number of names in the warning header.
@@ -97,9 +98,7 @@ def add_warning(response: Response, text: str) -> None:
 
 def warning(ignored: list[str]) -> str:
     """Return the value of the `X-Rostra-Warning` header."""
-    more = len(ignored) - _SHOWN_MAX
-    names = ", ".join(ignored[:_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
-    return f"{names} {'was' if len(ignored) == 1 else 'were'} ignored"
+    return f"{some_of(ignored, _SHOWN_MAX)} {'was' if len(ignored) == 1 else 'were'} ignored"
 
 
 def read_body(

@@ -22,7 +22,7 @@ from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.network import listeners
 from rostra.wire.errors import RostraError
-from rostra.wire.values.address import is_address
+from rostra.wire.values.address import is_address, split_host_port
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 #: The page is cached for this long, so that untrusted clients cannot flood the proxies.
@@ -122,10 +122,10 @@ class _Port:
         self._text: asyncio.Task[bytes] | None = None
 
     async def open(self) -> _Port:
-        host, _, port = self._address.replace("localhost", "127.0.0.1").rpartition(":")
-        if host and not is_address(host.strip("[]")):  # `bind` would look it up on the loop
+        host, port = split_host_port(self._address.replace("localhost", "127.0.0.1"))
+        if host and not is_address(host):  # `bind` would look it up on the loop
             raise OSError(errno.EINVAL, f"{host} is not an IP address")
-        listener = listeners.listen(host.strip("[]"), int(port))
+        listener = listeners.listen(host, int(port))
         # An Envoy that is started by hand binds this port before it connects to the agent.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, True)
         self._server = await asyncio.start_server(self._accepted, sock=listener, limit=HEAD_BYTES_MAX)

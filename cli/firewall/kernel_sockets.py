@@ -15,6 +15,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple
 
 from rostra.cli.firewall.firewall_watch import NETLINK_NETFILTER
+from rostra.wire.values.address import split_host_port
 
 # From linux/sock_diag.h and linux/inet_diag.h.
 _NETLINK_SOCK_DIAG = 4
@@ -73,7 +74,7 @@ class Established(NamedTuple):
 
 def parse_end(text: str) -> End:
     """Parse an address that `ss` has printed. An IPv4-mapped address becomes IPv4, as it is on the wire."""
-    host, _, port = text.rpartition(":")
+    host, port = split_host_port(text)
     address = ip_address(host.partition("%")[0].strip("[]"))
     return End(getattr(address, "ipv4_mapped", None) or address, int(port))
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from rostra.cli.errors import Failed
 from rostra.cli.output import note
 from rostra.runtime.migration.front import RELAY_NETWORK, Port
+from rostra.wire.values.address import split_host_port
 
 TABLE = "inet rostra_front"
 RULES_FILE = Path("/etc/rostra-front.nft")
@@ -165,7 +166,7 @@ def remove_table(ports: Sequence[Port]) -> None:
 
 def listening(ports: Collection[int]) -> set[int]:
     """Return those of the TCP ports on which any process listens."""
-    return {int(line.split()[3].rpartition(":")[2]) for line in run("ss", "-Htln").splitlines()}.intersection(ports)
+    return {int(split_host_port(line.split()[3])[1]) for line in run("ss", "-Htln").splitlines()}.intersection(ports)
 
 
 @contextmanager

@@ -11,6 +11,7 @@ from rostra.cli.errors import Failed
 from rostra.cli.firewall.kernel_sockets import End, exists, far_side, parse_end, track
 from rostra.cli.firewall.migrate_redirect import run
 from rostra.cli.firewall.redirect_rules import LEFT_ALONE, VIRTUAL_NETWORK, Redirect
+from rostra.wire.values.address import split_host_port
 
 
 def bypassing(how: Redirect) -> Iterator[list[str]]:
@@ -51,7 +52,7 @@ class _Selection:
         self._users = _user_ids(how.users)
         self._other_users = _user_ids(how.other_users)
         self._other_networks = [ip_network(text, strict=False) for text in how.other_networks]
-        self._listening = {int(line.split()[3].rpartition(":")[2]) for line in run("ss", "-Htln").splitlines()}
+        self._listening = {int(split_host_port(line.split()[3])[1]) for line in run("ss", "-Htln").splitlines()}
         routes = run("ip", "route", "show", "table", "all", "type", "local")
         self._own = [ip_network(text) for text in re.findall(r"(?m)^local ([\da-f:./]+) .*table local", routes)]
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from rostra.wire.values.address import split_host_port
+
 #: Connections from these addresses are not redirected. Rostra's agent relays from them.
 RELAY_NETWORK = "127.250.85.0/24"
 #: A request with this header is relayed to Consul in every phase, and is never held.
@@ -58,6 +60,6 @@ def listeners_of(settings: Mapping[str, Any]) -> list[tuple[str, str, int]]:
         protocol = "grpc_tls" if name == "grpc" and grpc_has_tls else name
         for address in settings.get(name.replace("_", "").upper() + "Addrs") or ():
             if address.startswith("tcp://"):
-                host, _, port = address.removeprefix("tcp://").rpartition(":")
-                found.append((protocol, host.strip("[]"), int(port)))
+                host, port = split_host_port(address.removeprefix("tcp://"))
+                found.append((protocol, host, int(port)))
     return found

@@ -20,6 +20,7 @@ from pathlib import Path
 from rostra.runtime.observability import log as _log
 from rostra.runtime.storage.files import write_once
 from rostra.wire.errors import BadRequest, Internal
+from rostra.wire.values.address import split_optional_port
 
 log = _log.get("identity")
 
@@ -166,11 +167,7 @@ def require_loopback(addresses: Sequence[str]) -> None:
 
 def is_loopback(address: str) -> bool:
     """Return whether a host, `host:port` or `[v6]:port` is loopback. `localhost` and Unix socket paths also count."""
-    host = address.strip()
-    if host.startswith("["):
-        host = host[1:].partition("]")[0]
-    elif host.count(":") == 1:
-        host = host.partition(":")[0]
+    host, _ = split_optional_port(address.strip())
     if host == "localhost" or host.startswith("/"):
         return True
     try:

@@ -19,7 +19,7 @@ from rostra.server.federation.link.handshake import COMPARE_PROTOCOL, COMPARE_S,
 from rostra.server.federation.link.link_client import LinkClient
 from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy, fetch_copy
 from rostra.server.federation.replication.protocol import VERB, copy_rows
-from rostra.server.federation.replication.validation import NUMBER_MAX, printable
+from rostra.server.federation.replication.validation import NUMBER_MAX
 from rostra.server.rpc.endpoint import HELLO_BYTES_MAX
 from rostra.server.state.federation.lineage import (
     TERMS_LEVEL,
@@ -39,6 +39,7 @@ from rostra.wire.errors import NoLeader, RostraError
 from rostra.wire.rpc import check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.values.address import host_port
+from rostra.wire.values.text import printable
 
 #: Opens a TLS connection to a linked site: (the rebuilt tables, connection, link, host, port).
 Dial = Callable[[Tables, FrameConnection, LinkRow, str, int], Awaitable[object]]

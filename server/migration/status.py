@@ -9,13 +9,13 @@ from rostra.mesh.fields import Json
 from rostra.server.migration.coordinator import Coordinator
 from rostra.server.migration.steps import bypass_problems
 from rostra.server.state.transfer.migration import FINAL, FOLLOWING, WRITING_BEHIND
+from rostra.wire.values.text import first_lines
 
 SHOWN_MAX = 100
 
 
 def shortened(lines: list[str]) -> list[str]:
-    lines = list(dict.fromkeys(lines))
-    return lines if len(lines) <= SHOWN_MAX else [*lines[:SHOWN_MAX], f"and {len(lines) - SHOWN_MAX} more"]
+    return first_lines(list(dict.fromkeys(lines)), SHOWN_MAX)
 
 
 def status_of(coordinator: Coordinator) -> Json:

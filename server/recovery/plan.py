@@ -27,6 +27,7 @@ from rostra.runtime.parsing.inputs import InputError, decode_text, parse_json
 from rostra.server.raft.configuration import REPLICA, VOTER, Member, Members, voters
 from rostra.server.state.engine.entry import UnknownEntry, decode_entry
 from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.values.address import split_host_port
 
 #: (command, index, term), as in the journal.
 Entry = tuple[bytes, int, int]
@@ -656,11 +657,10 @@ def _peer(item: object, where: str) -> tuple[str, str, str]:
 
 
 def _host_port(address: str, where: str) -> tuple[str, int]:
-    host, colon, port = address.rpartition(":")
-    host = host.removeprefix("[").removesuffix("]")
+    host, port = split_host_port(address)
     try:
         host = str(ipaddress.ip_address(host))
-        if colon and port.isascii() and port.isdigit() and 0 < int(port) < 65536:
+        if port.isascii() and port.isdigit() and 0 < int(port) < 65536:
             return host, int(port)
     except ValueError:
         pass

@@ -11,6 +11,7 @@ from rostra.server.members.rediscovery import Rediscovery
 from rostra.server.node.server_pool import dial
 from rostra.server.wiring.host import Host
 from rostra.wire.rpc import RpcClient, hello
+from rostra.wire.values.address import split_host_port
 
 #: The number of discovered server addresses that are kept, besides the configured ones.
 FOUND_MAX = 32
@@ -39,10 +40,10 @@ class Candidates:
 
     async def call(self, address: str, kind: str, args: dict[str, object]) -> tuple[dict[str, object], str]:
         """Send a bootstrap request. Return the reply, and the key hash of the server that sent it."""
-        host, _, port = address.rpartition(":")
+        host, port = split_host_port(address)
         asks_for_admission = kind == JOIN and self._host.bootstrap.committed is None
         connection, answer, key_hash = await dial(
-            host.strip("[]"),
+            host,
             int(port),
             self._host.identity.client_context(),
             hello("bootstrap", **self._about()),

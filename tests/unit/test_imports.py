@@ -71,6 +71,7 @@ ALLOWED = {
         "wire.values.address",
         "wire.values.coordinate",
         "wire.values.durations",
+        "wire.values.text",
         "wire.errors",
         "runtime.migration.front",
         "runtime.migration.front_obstacles",

@@ -14,15 +14,30 @@ def host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def split_host_port(address: str) -> tuple[str, str]:
+    """Split an address that must have a port. The host loses its brackets, and is "" if there is no colon.
+
+    The caller checks the port.
+    """
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), port
+
+
+def split_optional_port(address: str) -> tuple[str, str | None]:
+    """Split an address whose port may be missing. An IPv6 address has a port only after its brackets."""
+    if address.startswith("["):
+        host, _, rest = address[1:].partition("]")
+        return host, rest[1:] if rest else None
+    if address.count(":") == 1:
+        host, _, port = address.partition(":")
+        return host, port
+    return address, None
+
+
 def parse_recursor(text: str) -> tuple[str, int]:
     """Parse `8.8.8.8`, `8.8.8.8:5353`, `fd00::1` or `[fd00::1]:53` into (host, port). Raises ValueError."""
-    if text.startswith("["):
-        host, _, rest = text[1:].partition("]")
-        return host, int(rest[1:]) if rest else 53
-    if text.count(":") == 1:
-        host, _, port = text.partition(":")
-        return host, int(port)
-    return text, 53
+    host, port = split_optional_port(text)
+    return host, 53 if port is None else int(port)
 
 
 def pack_address(host: str) -> bytes:

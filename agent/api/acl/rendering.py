@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
 from hashlib import blake2b
 
 from rostra.acl.templates import IDENTITIES, rules_of
@@ -19,6 +18,7 @@ from rostra.server.state.access.acl import (
     RoleRow,
     TokenRow,
 )
+from rostra.wire.values.durations import format_time
 
 REMARKS_MAX = 8
 
@@ -92,10 +92,6 @@ def token_json(row: TokenRow, policies: Mapping[Key, Row], roles: Mapping[Key, R
         "CreateIndex": row.create_index,
         "ModifyIndex": row.modify_index,
     }
-
-
-def format_time(ms: int) -> str:
-    return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def deleted(existed: bool, users: Sequence[str] = ()) -> Response:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from rostra.agent.api.acl.rendering import format_time
 from rostra.agent.cluster.sites.replication import replication_status
 from rostra.agent.context import Agent
 from rostra.agent.http.routing import Request, Response, json_response
 from rostra.agent.views.api_json import Json
+from rostra.wire.values.durations import format_time
 
 _NEVER = "0001-01-01T00:00:00Z"
 

@@ -28,7 +28,6 @@ from rostra.agent.api.acl.lookups import (
 )
 from rostra.agent.api.acl.rendering import (
     deleted,
-    format_time,
     policy_json,
     role_json,
     synthetic_policy,
@@ -75,7 +74,7 @@ from rostra.server.state.engine.rows import read_row
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 from rostra.wire.methods.acl import ACL_SECRETS, ACL_TOKEN, Accessors
-from rostra.wire.values.durations import MILLISECOND, SECOND, format_duration
+from rostra.wire.values.durations import MILLISECOND, SECOND, format_duration, format_time
 
 _TTL_MIN_S = 60
 _TTL_MAX_S = 24 * 3600

@@ -36,7 +36,7 @@ from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.dialing import open_transport
 from rostra.wire.transport.frames import pack, unpack_first
-from rostra.wire.values.address import host_port
+from rostra.wire.values.address import host_port, split_optional_port
 
 log = _log.get("join")
 
@@ -386,15 +386,9 @@ class _Asking(FrameConnection):
 def parse_address(address: str, port: int = PORT) -> tuple[str, int]:
     """Split `host`, `host:port`, `[v6]`, `[v6]:port` or a bare IPv6 address into host and port. Raises BadRequest."""
     text = address.strip()
-    host = text
-    given = ""
-    if text.startswith("["):
-        host, bracket, rest = text[1:].partition("]")
-        if not bracket or (rest and not rest.startswith(":")):
-            raise BadRequest(f"address {address!r}: expected [address]:port")
-        given = rest[1:]
-    elif text.count(":") == 1:
-        host, _, given = text.partition(":")
+    host, given = split_optional_port(text)
+    if text.startswith("[") and text != f"[{host}]" and not text.startswith(f"[{host}]:"):
+        raise BadRequest(f"address {address!r}: expected [address]:port")
     if given:
         if not (given.isascii() and given.isdigit() and 0 < int(given) < 65536):
             raise BadRequest(f"address {address!r}: {given!r} is not a port")

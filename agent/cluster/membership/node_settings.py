@@ -21,7 +21,7 @@ from rostra.runtime.tls.secret import (
     resolve_secrets,
 )
 from rostra.wire.errors import BadRequest
-from rostra.wire.values.address import host_port
+from rostra.wire.values.address import host_port, split_optional_port
 
 #: File in the data directory of a bootstrapping server: the secret that it uses until the cluster CA exists.
 FOUNDING_KEY = "founding.key"
@@ -185,5 +185,5 @@ def data_dir(config: Config) -> str:
 
 def _with_port(host: str, port: int) -> str:
     """Return the join address `host` with the port `port`, replacing any port that the address already has."""
-    bare = host.rpartition(":")[0] if host.count(":") == 1 else host
+    bare, _ = split_optional_port(host)
     return host_port(bare, port)

@@ -32,7 +32,7 @@ from rostra.wire.errors import BadRequest, NoLeader, Timeout
 from rostra.wire.rpc import RpcClient, check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.dialing import open_transport, retried_from_routed_address
-from rostra.wire.values.address import host_port
+from rostra.wire.values.address import host_port, split_host_port
 
 ASK_S = 10.0
 #: The time limit for a name lookup, and for a TCP connection.
@@ -124,12 +124,12 @@ async def _open_ports(places: Sequence[str], reasons: dict[str, str]) -> AsyncGe
 
 @retried_from_routed_address
 async def _ask(server: str, token: JoinToken, identity: NodeIdentity, about: dict[str, str]) -> dict[str, Any]:
-    host, _, port = server.rpartition(":")
+    host, port = split_host_port(server)
     connection = FrameConnection()
     first = connection.first_frame()
     try:
         async with asyncio.timeout(ASK_S):
-            shown = peer_key_hash(await connection.dial(host.strip("[]"), int(port), identity.client_context()))
+            shown = peer_key_hash(await connection.dial(host, int(port), identity.client_context()))
             connection.send(hello("join", **about))
             client = RpcClient(connection, check_hello(await first))
             connection.on_frame = client.on_frame

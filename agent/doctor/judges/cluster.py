@@ -11,6 +11,7 @@ from rostra.agent.doctor.facts import (
     ServerStatus,
 )
 from rostra.agent.doctor.judges.verdict import (
+    NAMED_MAX,
     NO_IDENTITY,
     NotRun,
     Problem,
@@ -19,8 +20,9 @@ from rostra.agent.doctor.judges.verdict import (
     no_api,
     no_servers,
     not_applicable,
-    some_of,
 )
+from rostra.wire.values.address import split_host_port, split_optional_port
+from rostra.wire.values.text import some_of
 
 #: Logins, tokens and certificates depend on the clock.
 CLOCK_OFF_MAX_S = 5.0
@@ -51,11 +53,11 @@ def joins(facts: Facts) -> Verdict:
         if facts.no_identity:
             return NO_IDENTITY
         return not_applicable("this node does not join through `retry_join`")
-    message = {one.address.rpartition(":")[0] for one in facts.servers or () if one.unreachable or one.distrust}
+    reported = {split_host_port(one.address)[0] for one in facts.servers or () if one.unreachable or one.distrust}
     faults = [
         Problem(f"{where}: {why}", _TIMED_OUT if "timed out" in why else "")
         for where, why in facts.joins.items()
-        if not _is_of(where, message)
+        if not _is_of(where, reported)
     ]
     if facts.joins and not faults:  # another test reports these hosts
         if any(one.unreachable for one in facts.servers or ()):
@@ -65,7 +67,7 @@ def joins(facts: Facts) -> Verdict:
 
 
 def _is_of(address: str, hosts: set[str]) -> bool:
-    return address in hosts or address.rpartition(":")[0] in hosts
+    return split_optional_port(address)[0] in hosts
 
 
 def trust(facts: Facts) -> Verdict:
@@ -75,10 +77,11 @@ def trust(facts: Facts) -> Verdict:
         return not_applicable("the test join-token covers a node that is still joining")
     if not facts.servers or all(one.unreachable for one in facts.servers):
         return no_servers(facts)
-    reasons = dict.fromkeys(one.distrust for one in facts.servers if one.distrust)
-    return [
-        Problem(f"{some_of([one.address for one in facts.servers if one.distrust == why])}: {why}") for why in reasons
-    ]
+    addresses: dict[str, list[str]] = {}  # by the reason
+    for server in facts.servers:
+        if server.distrust:
+            addresses.setdefault(server.distrust, []).append(server.address)
+    return [Problem(f"{some_of(some, NAMED_MAX)}: {why}") for why, some in addresses.items()]
 
 
 def admission(facts: Facts) -> Verdict:

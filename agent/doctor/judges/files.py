@@ -12,7 +12,8 @@ from rostra.agent.doctor.facts import (
     File,
     User,
 )
-from rostra.agent.doctor.judges.verdict import NO_CONFIG, NotRun, Problem, Verdict, not_applicable, some_of
+from rostra.agent.doctor.judges.verdict import NAMED_MAX, NO_CONFIG, NotRun, Problem, Verdict, not_applicable
+from rostra.wire.values.text import some_of
 
 SPACE_MIN_BYTES = 200 << 20
 FILES_MIN = 1000
@@ -73,7 +74,7 @@ def config_access(facts: Facts) -> Verdict:
     if user is None:
         return _NO_DATA
     hidden = [file.path for file in facts.config_files if not _may_read(user, file)]
-    return [Problem(f"the agent's user {user.name} cannot read {some_of(hidden)}")] if hidden else []
+    return [Problem(f"the agent's user {user.name} cannot read {some_of(hidden, NAMED_MAX)}")] if hidden else []
 
 
 def _may_read(user: User, file: File) -> bool:
@@ -109,7 +110,9 @@ def data_owner(facts: Facts) -> Verdict:
         return _NO_DATA
     foreign = [file.path for file in facts.data_files if file.uid != user.uid and "/lost+found" not in file.path]
     fix = f"chown -R {user.name} {facts.config.data_dir}, and start the agent only as {user.name}"
-    return [Problem(f"{some_of(foreign)}: not owned by the agent's user {user.name}", fix)] if foreign else []
+    return (
+        [Problem(f"{some_of(foreign, NAMED_MAX)}: not owned by the agent's user {user.name}", fix)] if foreign else []
+    )
 
 
 def startup_error(message: str | None) -> Verdict:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -86,8 +86,3 @@ def format_span(seconds: float) -> str:
     if hours >= 2:
         return f"{hours:.0f} hours"
     return f"{seconds / 60:.0f} minutes"
-
-
-def some_of(paths: Sequence[str]) -> str:
-    more = len(paths) - NAMED_MAX
-    return ", ".join(paths[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from rostra.connect_proxy.hot_restart import take_all
 from rostra.runtime.process import syscalls
-from rostra.wire.values.address import unmapped
+from rostra.wire.values.address import split_host_port, unmapped
 
 #: A host and a port, or the path of a Unix socket and 0.
 Address = tuple[str, int]
@@ -119,8 +119,8 @@ def disconnect(sock: socket.socket) -> None:
 
 def parse_address(text: str) -> Address:
     """Parse an address as Envoy logs it: `10.0.0.1:80` or `[fd00::1]:80`. Raises ValueError."""
-    host, _, port = text.rpartition(":")
-    return _plain(host.strip("[]")), int(port)
+    host, port = split_host_port(text)
+    return _plain(host), int(port)
 
 
 def _forbid_orderly_close(sock: socket.socket) -> None:

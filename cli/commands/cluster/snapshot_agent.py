@@ -16,6 +16,7 @@ from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import flush, note, say
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.wire.errors import RostraError
+from rostra.wire.values.address import split_host_port
 
 #: The first delay before a failed save is retried.
 RETRY_MIN_S = 5.0
@@ -90,7 +91,7 @@ def _leader(client: Client) -> str:
         address = str(client.get(path("status", "leader")))
     if not address:
         raise Failed("No cluster leader: nothing was saved")
-    return address.rpartition(":")[0].strip("[]")
+    return split_host_port(address)[0]
 
 
 def _keep_saving(client: Client, directory: Path, interval_s: float, retain: int) -> None:

@@ -14,6 +14,7 @@ from rostra.cli.command import Call, Command, Flag
 from rostra.cli.commands.data import services_export
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import joined, note, say
+from rostra.wire.values.address import split_host_port
 
 #: Flags that set an API field directly.
 _FIELDS = {"name": "Name", "id": "ID", "address": "Address", "kind": "Kind", "socket": "SocketPath"}
@@ -127,12 +128,12 @@ def _from_flags(call: Call) -> dict[str, object]:
 
 
 def _address_port(text: str) -> dict[str, object]:
-    host, colon, port = text.rpartition(":")
-    if not colon or text.endswith("]"):
+    if text.endswith("]") or ":" not in text:
         return {"Address": text.strip("[]")}
+    host, port = split_host_port(text)
     if not is_port(port):
         raise Failed(f"-tagged-address: {text!r} must be address or address:port")
-    return {"Address": host.strip("[]"), "Port": int(port)}
+    return {"Address": host, "Port": int(port)}
 
 
 def _from_files(files: list[str]) -> list[dict[str, Any]]:

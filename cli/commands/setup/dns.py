@@ -22,6 +22,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.troubleshooting import explain
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, note, say
+from rostra.wire.values.address import split_host_port
 
 #: The timeout for a command to finish.
 RUN_S = 60.0
@@ -205,9 +206,9 @@ def _target(call: Call) -> Target:
             raise Failed("DNS is disabled on the agent: set ports.dns")
         address = address or told["DNSAddrs"][0].partition("://")[2]
         domains = domains or [one for one in (told["DNSDomain"], told["DNSAltDomain"]) if one]
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     try:
-        ip = ipaddress.ip_address(host.strip("[]"))
+        ip = ipaddress.ip_address(host)
         if "%" in host or not 0 < int(port) < 65536:
             raise ValueError
     except ValueError:

@@ -33,6 +33,7 @@ from rostra.cli.migration.host.migrate_retire import RETIRE
 from rostra.cli.migration.migrate_consul_api import advice
 from rostra.cli.migration.migrate_source import FROM_CONFIG, FROM_FLAGS, source_client
 from rostra.cli.output import as_json, columns, joined, note, say
+from rostra.wire.values.text import first_lines
 
 DIFFERS = 2  # exit status
 _SHOWN_MAX = 20
@@ -101,8 +102,7 @@ def _show(found: Mapping[Resource[Listed, Value], Pass], left: list[str]) -> Non
 
 def _show_some(title: str, lines: list[str]) -> None:
     if lines:
-        more = [f"and {len(lines) - _SHOWN_MAX} more"] if len(lines) > _SHOWN_MAX else []
-        say("", f"{title}:", *(f"    {line}" for line in lines[:_SHOWN_MAX] + more))
+        say("", f"{title}:", *(f"    {line}" for line in first_lines(lines, _SHOWN_MAX)))
 
 
 def _agent(call: Call) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rostra.cli.api import Json
+from rostra.wire.values.text import first_lines
 
 SHOWN_MAX = 3
 
@@ -16,4 +17,4 @@ def refusals_in(checks: Iterable[Json]) -> list[str]:
         for one in checks
         if one["CheckID"] == f"_refusing:{one['ServiceID']}"
     ]
-    return [*found[:SHOWN_MAX], f"and {len(found) - SHOWN_MAX} more"] if len(found) > SHOWN_MAX else found
+    return first_lines(found, SHOWN_MAX)

@@ -12,7 +12,7 @@ from typing import Any
 from rostra.cli.api import parse_address, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
-from rostra.cli.migration.cluster.resources import some_of
+from rostra.cli.migration.cluster.resources import first_names
 from rostra.cli.migration.migrate_source import FROM_FLAGS
 from rostra.cli.output import columns, note, progress, say
 from rostra.runtime.clients.client_settings import read_token_file
@@ -132,7 +132,7 @@ def _show_status(status: dict[str, Any]) -> None:
         ["Lag:", "-" if status["LagSeconds"] is None else f"{status['LagSeconds']} s"],
         ["Data:", f"{status['Keys']} keys, {status['Sessions']} sessions"],
         ["Hosts:", f"{sum(host['Fronted'] for host in hosts)} of {len(hosts)} fronted"],
-        ["Hosts left:", some_of(status["HostsLeft"], _SHOWN_MAX) or "none"],
+        ["Hosts left:", first_names(status["HostsLeft"], _SHOWN_MAX) or "none"],
         ["Compared:", f"{sum(host['Compared'] for host in hosts)} responses"],
         ["Next step:", status["NextStep"]],
     ]

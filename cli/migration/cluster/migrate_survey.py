@@ -15,9 +15,9 @@ from rostra.cli.migration.cluster.resources import (
     ConfigEntries,
     Json,
     Keys,
+    first_names,
     may_miss,
     read_list,
-    some_of,
     templated_policy,
     unsupported,
 )
@@ -93,9 +93,9 @@ def _methods(source: Client) -> Iterator[str]:
 
 def _live_obstacles(source: Client) -> Iterator[str]:
     if len(datacenters := source.get(path("catalog", "datacenters"))) > 1:
-        yield f"Consul is federated ({some_of(datacenters)}), which stops a live migration"
+        yield f"Consul is federated ({first_names(datacenters)}), which stops a live migration"
     if peers := [one["Name"] for one in _if_enabled(source, "peerings") or ()]:
-        yield f"peerings are not copied, and stop a live migration: {some_of(peers)}"
+        yield f"peerings are not copied, and stop a live migration: {first_names(peers)}"
     if (ca := _if_enabled(source, "connect", "ca", "configuration")) and ca["Provider"] not in ("consul", "vault"):
         yield f"the root of the CA provider {ca['Provider']} cannot be shared, so sidecars cannot move one by one"
 

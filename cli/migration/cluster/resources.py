@@ -25,6 +25,7 @@ from rostra.mesh.unapplied import (
     lost_protections,
     with_protocol_key,
 )
+from rostra.wire.values.text import some_of
 
 Json = dict[str, Any]
 Listed = TypeVar("Listed")  # an object as `listed` returns it
@@ -667,11 +668,12 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
         )
     there, here = ({row["Datacenter"] for row in client.get(path("catalog", "nodes"))} for client in (source, target))
     if there != here:
-        yield f"the datacenter's name: {some_of(there)} in Consul, {some_of(here)} here; DNS names may contain it"
+        both = f"{first_names(there)} in Consul, {first_names(here)} here"
+        yield f"the datacenter's name: {both}; DNS names may contain it"
     if sessions := source.get(path("session", "list")):
         yield f"{len(sessions)} sessions: their owners must create new ones"
     if locked:
-        yield f"{len(locked)} locks, whose keys were copied unlocked: {some_of(locked)}"
+        yield f"{len(locked)} locks, whose keys were copied unlocked: {first_names(locked)}"
     entries = _valid_entries(source, ENTRY_KINDS)
     for entry in entries.values():
         yield from (f"{title(entry)}: {warning}" for warning in entry_warnings(entry, entries.get))
@@ -683,15 +685,15 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
 def unsupported(source: Client) -> Iterator[str]:
     """Yield one line for each kind of object in Consul that Rostra cannot represent."""
     if others := [title(one) for kind in _OTHER_KINDS for one in read_list(source, "config", kind)]:
-        yield f"{len(others)} configuration entries of kinds that Rostra cannot apply: {some_of(others)}"
+        yield f"{len(others)} configuration entries of kinds that Rostra cannot apply: {first_names(others)}"
     foreign = [row for row in read_list(source, "connect", "intentions") if _is_foreign(row)]
     if pairs := [f"{row['SourceName']} => {row['DestinationName']}" for row in foreign]:
-        yield f"{len(pairs)} intentions whose source is in a peer or a sameness group: {some_of(pairs)}"
+        yield f"{len(pairs)} intentions whose source is in a peer or a sameness group: {first_names(pairs)}"
     methods = [one for one in read_list(source, "acl", "auth-methods") if one["Type"] not in TYPES]
     if names := [f"{one['Name']} ({one['Type']})" for one in methods]:
-        yield f"{len(names)} auth methods with their binding rules; replace them with jwt methods: {some_of(names)}"
+        yield f"{len(names)} auth methods with their binding rules; replace them with jwt methods: {first_names(names)}"
     if legacy := [row["AccessorID"] for row in read_list(source, "acl", "tokens") if row.get("Legacy")]:
-        yield f"{len(legacy)} legacy tokens from before Consul 1.4: create new ones for {some_of(legacy)}"
+        yield f"{len(legacy)} legacy tokens from before Consul 1.4: create new ones for {first_names(legacy)}"
 
 
 def may_miss(source: Client) -> bool:
@@ -718,9 +720,8 @@ def read_list(client: Client, *parts: str) -> list[Json]:
         return []
 
 
-def some_of(names: Iterable[str], most: int = 5) -> str:
-    names = sorted(names)
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+def first_names(names: Iterable[str], most: int = 5) -> str:
+    return some_of(sorted(names), most)
 
 
 def check_sides(source: Client, target: Client) -> None:

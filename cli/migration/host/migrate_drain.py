@@ -16,6 +16,7 @@ from rostra.cli.errors import Failed
 from rostra.cli.firewall import kernel_sockets
 from rostra.cli.firewall.migrate_redirect import run
 from rostra.runtime.migration.front import RELAY_NETWORK, Port
+from rostra.wire.values.address import split_host_port
 
 #: After this time, a connection is reset even if it is busy.
 DRAIN_S = 10.0
@@ -74,8 +75,8 @@ def close_broken_connections(ports: Sequence[Port]) -> int:
     to_consul = " or ".join(f"dport = :{port.of_consul}" for port in ports)
     clients = [line.split()[2:4] for line in run("ss", "-Htn", "state", "established", to_consul).splitlines()]
     at_servers = " or ".join(f"sport = :{number}" for port in ports for number in port[2:])
-    served = {line.split()[4].rpartition(":")[2] for line in run("ss", "-Htna", at_servers).splitlines()}
-    broken = [ends for ends in clients if _is_local(*ends) and ends[0].rpartition(":")[2] not in served]
+    served = {split_host_port(line.split()[4])[1] for line in run("ss", "-Htna", at_servers).splitlines()}
+    broken = [ends for ends in clients if _is_local(*ends) and split_host_port(ends[0])[1] not in served]
     try:
         return sum(_reset_if_silent(ends, DRAIN_S) for ends in broken)
     except OSError as error:
@@ -83,7 +84,7 @@ def close_broken_connections(ports: Sequence[Port]) -> int:
 
 
 def _is_local(client: str, server: str) -> bool:
-    return server.startswith("127.") or client.rpartition(":")[0] == server.rpartition(":")[0]
+    return server.startswith("127.") or split_host_port(client)[0] == split_host_port(server)[0]
 
 
 def _reset_if_silent(ends: list[str], elapsed_s: float) -> bool:

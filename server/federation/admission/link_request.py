@@ -39,6 +39,7 @@ from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.dialing import retried_from_routed_address
 from rostra.wire.transport.frames import pack, unpack_first
 from rostra.wire.values.address import host_port
+from rostra.wire.values.text import printable
 
 log = get("link")
 
@@ -48,7 +49,6 @@ VERSION = 1
 DIAL_S = 4.0
 REQUEST_S = 10.0
 REQUESTS_AT_ONCE_MAX = 16
-REASON_CHARS_MAX = 400
 ENCRYPT_DIFFERS = "the two datacenters do not have the same `encrypt`: use a link token (`rostra link create`)"
 _NOT_RPC = "this is not the RPC port of a Rostra server (ports.server, 8300 by default)"
 _CLOSED_EARLY = (
@@ -127,9 +127,9 @@ class AskedServer:
         except (TypeError, ValueError):
             raise Conflict(f"{self.datacenter} sent a response that this version cannot read") from None
         if not is_done and first == NoLeader.code:
-            raise NoLeader(f"{self.datacenter} is not ready: {_printable(second)}")
+            raise NoLeader(f"{self.datacenter} is not ready: {printable(str(second))}")
         if not is_done:
-            raise from_wire(str(first), f"{self.datacenter} refused the link: {_printable(second)}")
+            raise from_wire(str(first), f"{self.datacenter} refused the link: {printable(str(second))}")
         return LinkReply(str(first), second)
 
 
@@ -187,7 +187,7 @@ def _read_greeting(payload: bytes, where: str) -> dict[str, object]:
             raise BadRequest("its datacenter or cluster has an invalid name")
         return greeting
     except (RostraError, TypeError, ValueError) as e:
-        problem = _printable(e)
+        problem = printable(str(e))
         reason = e.reason if isinstance(e, RostraError) else Reason.NONE
     if reason in (Reason.UNKNOWN_PROTOCOL, Reason.OTHER_CLUSTER):
         problem = "it runs a version of Rostra without links: upgrade all servers of that datacenter"
@@ -260,7 +260,3 @@ def _read_request(payload: bytes) -> LinkRequest:
 def _check_version(version: object, who: str) -> None:
     if version != VERSION:
         raise Conflict(f"{who} uses a newer protocol for links than version {VERSION}: upgrade the older datacenter")
-
-
-def _printable(text: object) -> str:
-    return "".join(c if c.isprintable() else "?" for c in str(text)[:REASON_CHARS_MAX])

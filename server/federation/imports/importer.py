@@ -16,7 +16,6 @@ from rostra.runtime.observability.tracebacks import describe
 from rostra.server.federation.imports.confirmations import Confirmations
 from rostra.server.federation.imports.protocol import CHUNK_DATA_BYTES, CHUNK_ROWS, Quota
 from rostra.server.federation.imports.receiver import Batch, Receiver
-from rostra.server.federation.replication.validation import printable
 from rostra.server.federation.row_streams import in_chunks
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
@@ -25,6 +24,7 @@ from rostra.server.state.federation.imported import ClaimImports, SetImportStatu
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, TooLarge
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import ByteStream, Lost
+from rostra.wire.values.text import printable
 
 log = get("imports")
 

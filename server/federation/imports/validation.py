@@ -17,7 +17,7 @@ from rostra.mesh.entries import decode, key_of, lines
 from rostra.mesh.kinds.routing import CLOSE_STALE
 from rostra.server.federation.imports.exported_rows import MESH_GATEWAY, NODE_FIELDS, SERVICE_FIELDS, without_sites
 from rostra.server.federation.imports.protocol import NAME_CHARS_MAX, ROW_BYTES_MAX, digest_of
-from rostra.server.federation.replication.validation import printable, require
+from rostra.server.federation.replication.validation import require
 from rostra.server.state.discovery.catalog import mesh_destination
 from rostra.server.state.engine.normalize import STATUSES, canonical
 from rostra.server.state.engine.rows import NodeRow, ServiceRow
@@ -40,6 +40,7 @@ from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.transport.frames import pack
 from rostra.wire.values.address import is_address
+from rostra.wire.values.text import printable
 
 _HOST_NAME = re.compile(r"[A-Za-z0-9_.-]{0,253}")
 _ENTRY_KINDS = ("proxy-defaults", "service-defaults", *ROUTING_KINDS)

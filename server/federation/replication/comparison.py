@@ -12,12 +12,12 @@ from typing import Any
 from rostra.mesh.entries import INTENTIONS, title
 from rostra.runtime.concurrency.slices import in_slices
 from rostra.server.federation.replication.protocol import Changes, Rows
-from rostra.server.federation.replication.validation import printable
 from rostra.server.state.access.acl import ANONYMOUS, MANAGEMENT, READ_ONLY, PolicyRow, RoleRow, TokenRow
 from rostra.server.state.access.auth_method import BindingRow, MethodRow
 from rostra.server.state.engine.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.federation.replication import is_replicated
 from rostra.wire.conventions.site_changes import SiteChanges
+from rostra.wire.values.text import first_lines, printable
 
 #: The fields that say when a row was written, and not what it does.
 _HISTORY = frozenset(("create_index", "modify_index", "created_ms", "created_at_ms", "updated_at_ms", "id"))
@@ -87,8 +87,7 @@ def _first(names: Sequence[str]) -> str:
 
 
 def _limited(names: list[str]) -> list[str]:
-    more = [f"and {len(names) - LISTED_MAX} more"] if len(names) > LISTED_MAX else []
-    return [*map(printable, sorted(names)[:LISTED_MAX]), *more]
+    return list(map(printable, first_lines(sorted(names), LISTED_MAX)))
 
 
 def _has_effect(row: object, now_ms: int) -> bool:

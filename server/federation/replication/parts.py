@@ -12,7 +12,6 @@ from rostra.server.federation.replication.other_copy import OtherCopy, OwnCopy, 
 from rostra.server.federation.replication.protocol import VERB
 from rostra.server.federation.replication.secondary import Secondary
 from rostra.server.federation.replication.source import Source
-from rostra.server.federation.replication.validation import printable
 from rostra.server.federation.replication.writes import COPY_WAIT_S, PrimaryWrites
 from rostra.server.federation.requests.outbound import Outbound
 from rostra.server.federation.requests.router import Router
@@ -46,6 +45,7 @@ from rostra.wire.methods.replication import (
     ReplicationStatus,
 )
 from rostra.wire.rpc import RpcClient, Served
+from rostra.wire.values.text import printable
 
 #: How long a revocation waits for the secondaries before it reports those that are behind.
 CONFIRM_S = 1.0

@@ -34,7 +34,6 @@ from rostra.server.federation.replication.protocol import (
     chunks,
 )
 from rostra.server.federation.replication.receiver import Batch, Receiver
-from rostra.server.federation.replication.validation import printable
 from rostra.server.federation.requests.router import Router
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
@@ -54,6 +53,7 @@ from rostra.server.state.federation.replication import (
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
 from rostra.wire.methods.replication import ReplicationStatus
 from rostra.wire.rpc import ByteStream, Lost
+from rostra.wire.values.text import printable
 
 log = get("replication")
 

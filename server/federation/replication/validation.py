@@ -40,6 +40,7 @@ from rostra.server.state.mesh.intention import SetIntention
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import RostraError
 from rostra.wire.feature_level import LEVEL, newer_fields
+from rostra.wire.values.text import printable
 
 #: The last millisecond of the year 9999, which is the latest time that the API can show. It also limits indexes.
 NUMBER_MAX = 253_402_300_799_999
@@ -76,11 +77,6 @@ def validated(chunk: bytes, level: int, primary_level: int) -> list[Change]:
             "the primary sent a row that this datacenter cannot apply",
         ) from None
     return changes
-
-
-def printable(text: str) -> str:
-    """Return another site's text in a form that is safe to log and show."""
-    return "".join(one if one.isprintable() else " " for one in text[:400])
 
 
 def _described(table: object, key: object, fields: object) -> str:

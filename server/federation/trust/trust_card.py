@@ -13,10 +13,10 @@ from rostra.runtime.tls.anchors import anchor
 from rostra.runtime.tls.enrolment_ca import pem
 from rostra.server.ca.chain_check import CHAIN_CHARS_MAX, CHAIN_MAX
 from rostra.server.ca.rotation import ROOTS_MAX
-from rostra.server.federation.replication.validation import printable
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.federation.link import LinkRow
 from rostra.server.state.federation.site_trust import SiteReportRow
+from rostra.wire.values.text import printable
 
 KEY = "trust"
 RSA_BITS_MIN = 2048
