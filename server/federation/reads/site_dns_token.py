@@ -69,7 +69,7 @@ class SiteDnsToken:
         def ask() -> Awaitable[object]:
             return self._outbound.call(node.followed, PRIMARY_DNS_TOKEN, {"secret": self._secret()}, ANONYMOUS)
 
-        async for tokens in in_slices(list(node.tables.tokens.rows.values())):
+        async for tokens in in_slices(await node.read(lambda tables: list(tables.tokens.rows.values()))):
             if any(token.is_local and agent_node(token, node.datacenter) for token in tokens):
                 await self._create_with(ask)
                 return

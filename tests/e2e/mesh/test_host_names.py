@@ -121,3 +121,13 @@ def test_envoy_does_not_resolve_a_name_during_the_agents_first_lookup(agent, mod
         (files / "nsswitch.conf").write_text("hosts: files\n")
         assert not app.seen
         reaches(at, "slow")
+
+
+def test_envoy_listens_on_a_host_name(agent, module_processes):
+    with (module_processes.directory / "hosts").open("a") as hosts:
+        hosts.write(f"{agent.host} bound.test\n")
+    with closing(App(agent.host, "bound")) as app:
+        serve(agent, "bound", app, Config={"protocol": "http", "bind_address": "bound.test"})
+        [at] = caller(agent, "to-bound", "bound")
+        reaches(at, "bound")
+        assert status(agent, "bound")["Problems"] == []
