@@ -16,8 +16,8 @@ from tests.torture.promises import CURRENT_S, Promise
 PORT = 9000
 #: The time that a service needs to be back in DNS: its check's interval and threshold, and the agent's return.
 RETURN_S = 45.0
-#: The time that the servers need to notice a dead host, even if the health guard delays it.
-DEAD_S = 20.0
+#: The time that the servers need to notice a dead host, even if it died during an outage.
+DEAD_S = 30.0
 
 
 class Service:
