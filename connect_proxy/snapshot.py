@@ -455,7 +455,7 @@ class ProxySnapshot(Part):
     local_connect_timeout_ms: Annotated[int, "LocalConnectTimeoutMs", TIMEOUT_MS] = CONNECT_TIMEOUT_MS
     requires_sni: Annotated[bool, "RequiresSNI", Scalar(bool)] = False
     counts_flows: Annotated[bool, "CountsFlows", Scalar(bool)] = False
-    records_ppm: Annotated[int, "RecordsPPM", Whole(-1, 10**6)] = -1  # see records.py
+    records_ppm: Annotated[int, "RecordsPPM", Whole(-1, 10**6)] = -1  # see flows.py
     #: Its token is refused. Such a snapshot has no listeners and denies all, and every open connection is closed.
     is_closed: Annotated[bool, "Closed", Scalar(bool)] = False
     ports: Annotated[tuple[NamedPort, ...], "Ports", Many(Object(NamedPort), PORTS_MAX)] = ()  # on the host of `local`

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from rostra.agent.config.directory import SUFFIXES, files_in
 from rostra.agent.config.ignored import IGNORED_BY_NAME, UNUSED, UNUSED_FLAGS, UNUSED_SWITCHES
-from rostra.agent.config.problems import BAD, ConfigErrors, Given, LoadState, describe
+from rostra.agent.config.problems import BAD, ConfigErrors, Given, LoadState, describe, is_hidden_or_backup
 from rostra.agent.config.rules import settle, settle_definitions
 from rostra.agent.config.secret_sources import resolve, resolve_blocks, resolve_headers
 from rostra.agent.config.tls import GRPC, HTTPS
@@ -27,6 +27,7 @@ from rostra.agent.settings.writers import common, writer_of
 from rostra.mesh.fields import Collection, Cursor, Decoder, Field, Json, MapOf, Path, Table, dotted
 from rostra.runtime.parsing import inputs
 from rostra.runtime.parsing.flags import take_flags
+from rostra.wire.values.text import some_of
 
 if TYPE_CHECKING:
     # Imported lazily: an agent that is configured only by flags needs no parser.
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
 #: Keys of early Consul versions. The most similar key, `grpc`, means something else, so it must not be suggested.
 _REMOVED_KEYS = ("ports.rpc", "addresses.rpc")
 _REMOVE_IT = "; current Consul does not accept it either, so remove it"
+SUFFIXES = (".hcl", ".json")
+#: How many skipped entries one warning names.
+NAMED_MAX = 20
 
 
 def load(argv: Sequence[str], running: Config | None = None, *, as_writer: bool = False) -> Config:
@@ -472,3 +476,85 @@ def _did_you_mean(word: str, known: Mapping[str, object], prefix: str = "") -> s
         f"{name}.{word}" for name, block in known.items() if isinstance(block, dict) and word in block
     )
     return f'; did you mean "{prefix}{close[0]}"?' if close else ""
+
+
+# Select the files to read from a configuration directory.
+#
+# An entry that is named like a configuration file but is unreadable is an error, because it may be the one that enables
+# ACLs. Other skipped entries are listed in a warning, except for hidden files and editor backups.
+
+
+def files_in(found: LoadState, directory: str, *, has_format: bool) -> list[str]:
+    """Return the files to read, sorted by name. With `-config-format` they need no suffix, as in Consul."""
+    found.watch(directory)
+    try:
+        names = sorted(os.listdir(directory))
+    except OSError as e:
+        cannot_read(found, "directory", directory, why_not(directory, e))
+        return []
+    files = []
+    skipped = []
+    for name in names:
+        path = os.path.join(directory, name)
+        has_suffix = name.endswith(SUFFIXES)
+        if name.startswith(".#") or (not has_suffix and is_hidden_or_backup(name)):
+            continue  # `.#a.hcl` is the lock of Emacs, a link that leads nowhere
+        if has_suffix and _is_masked(path):
+            continue
+        if has_suffix or (has_format and not os.path.isdir(path)):
+            if reason := _why_no_file(path):
+                cannot_read(found, "file", path, reason)
+            else:
+                files.append(path)
+        elif name.lower().rstrip().endswith(SUFFIXES):
+            found.exposure(path, "", "skipped: the name must end in .hcl or .json, in lower case")
+        elif not _is_from_init(path):
+            skipped.append(f"{name}/" if os.path.isdir(path) else name)
+    if skipped:
+        found.warnings.append(
+            f"{directory}: skipped, because only files named *.hcl and *.json are read: {some_of(skipped, NAMED_MAX)}"
+        )
+    return files
+
+
+def _is_from_init(path: str) -> bool:
+    """Return whether `path` is a recovery key or a data directory.
+
+    `rostra init` may create both inside the configuration directory, so they are skipped without a warning.
+    """
+    is_data_directory = any(os.path.exists(os.path.join(path, own)) for own in ("node-id", "founding.key"))
+    return is_data_directory or os.path.basename(path) == "recovery.key"
+
+
+def cannot_read(found: LoadState, what: str, path: str, reason: str) -> None:
+    found.is_incomplete = True
+    found.problem("", "", f"cannot read the configuration {what} {path}: {reason}")
+
+
+def why_not(path: str, error: OSError) -> str:
+    """Describe why `path` cannot be read.
+
+    For a symbolic link, name its target: `ls` shows that the link exists, so "No such file" alone would mislead.
+    """
+    try:
+        return f"it is a link to {os.readlink(path)}: {error.strerror}"
+    except OSError:
+        return str(error.strerror)
+
+
+def _is_masked(path: str) -> bool:
+    """Return whether /dev/null is linked or mounted at `path`, the usual way to disable a packaged file."""
+    try:
+        return os.path.samefile(path, os.devnull)
+    except OSError:
+        return False
+
+
+def _why_no_file(path: str) -> str:
+    try:
+        mode = os.stat(path).st_mode
+    except OSError as e:
+        return why_not(path, e)
+    if stat.S_ISDIR(mode):
+        return "it is a directory; put the file in its place, or rename it"
+    return "" if stat.S_ISREG(mode) else "it is not a regular file"

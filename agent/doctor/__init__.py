@@ -2,11 +2,9 @@
 
 facts.py      the facts about the host, the agent and the servers, as plain values
 host.py       probes of the host: files, disk, ports, processes, resolver
-maintenance.py  probes of the transparent proxy's rules, and of replaced libraries
 servers.py    probes of the servers, with this node's own certificate
 links.py      the problems of links to other datacenters (pure)
 checklist.py  the advice of the production checklist (pure)
-without_systemd.py  the commands for an agent that systemd does not run
 examine.py    runs all probes concurrently, with a timeout
 judges/       the function of each test, by subject (pure)
 findings.py   the table of tests, and their evaluation against the facts (pure)

@@ -6,22 +6,33 @@ Each probe runs in its own thread, so a probe that hangs does not delay the othe
 from __future__ import annotations
 
 import math
+import os
+import re
+import shlex
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from rostra import __version__
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.agent.doctor import host, maintenance, servers, startup, without_systemd
-from rostra.agent.doctor.facts import AgentStatus, Facts
+from rostra.agent.doctor import host, servers, startup
+from rostra.agent.doctor.facts import AgentStatus, Facts, Redirect
+from rostra.runtime.network.redirects import UNIT_DIR, WANTS, confirmed_tables, listed_table, loaded_rules
 from rostra.wire.errors import RostraError
 
 #: Timeout of one batch of concurrent probes.
 WITHIN_S = 10.0
 
 Probes = dict[str, Callable[[], object]]
+#: The lock file of each unit's main process.
+_LOCKS = {"rostra": "agent.lock", "rostra-server": "server/lock", "rostra-proxies": "proxies.lock"}
+#: An executable mapping of a deleted file. Those of memfd and shared memory never had a name.
+_REPLACED = re.compile(r"^\S+ r-xp \S+ \S+ \d+ +(/(?!memfd:|dev/).*) \(deleted\)$", re.MULTILINE)
+#: Exists if the host was booted with systemd: see sd_booted(3).
+SYSTEMD_DIR = Path("/run/systemd/system")
 
 
 def read_configuration(argv: Sequence[str]) -> tuple[Config | None, tuple[str, ...], str]:
@@ -107,8 +118,8 @@ def _host_probes(config: Config, config_paths: Iterable[str], api: AgentStatus |
     return {
         "config_files": lambda: host.config_files(config_paths, secrets),
         "foreign_addresses": lambda: host.foreign_addresses(config),
-        "redirects": maintenance.redirects,
-        "has_firewall_rules": maintenance.has_firewall_rules,
+        "redirects": redirects,
+        "has_firewall_rules": has_firewall_rules,
         "dns": lambda: host.ask_agent_dns(config),
         "resolver": lambda: host.ask_resolver(config),
         "recursors": lambda: host.ask_recursors(config),
@@ -130,11 +141,11 @@ def _data_dir_probes(config: Config, config_paths: Iterable[str], peers: tuple[s
         "files_problem": lambda: startup.files_problem(config),
         "agent": lambda: host.holder(Path(data_dir) / "agent.lock"),
         "server_process": lambda: host.holder(Path(data_dir) / "server" / "lock"),
-        "replaced_libraries": lambda: maintenance.replaced_libraries(data_dir),
+        "replaced_libraries": lambda: replaced_libraries(data_dir),
         "node": lambda: host.certificate(str(Path(data_dir) / "tls" / "issued.pem")),
         "trusts_secret": lambda: startup.trusts_secret(config),
         "recovery_keys": lambda: tuple(str(key) for one in config_paths for key in Path(one).glob("recovery.key")),
-        "without_systemd": lambda: without_systemd.replacements(data_dir, config_paths),
+        "without_systemd": lambda: replacements(data_dir, config_paths),
         "servers": lambda: servers.ask(config, peers, config_paths),
     }
 
@@ -162,3 +173,69 @@ def _within(seconds: float, probes: Mapping[str, Callable[[], object]]) -> tuple
     finished = dict(found)
     late = f"its probe did not finish within {seconds:g} s"
     return finished, {name: errors.get(name, late) for name in probes if name not in finished}
+
+
+# Probes for the effects of a host's routine maintenance: firewall reloads and updates of libraries.
+
+
+def redirects() -> tuple[Redirect, ...]:
+    """Return the state of each confirmed redirect to a transparent proxy. Raises OSError."""
+    return tuple(Redirect(table, _is_in_force(table), _has_keeper(table)) for table in confirmed_tables())
+
+
+def _is_in_force(table: str) -> bool | None:
+    return bool(loaded_rules(table)) if os.geteuid() == 0 else None
+
+
+def _has_keeper(table: str) -> bool:
+    keeper = re.compile(f"\0keep-redirect\0.*{table.replace('_', '-')}[.]nft".encode())
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if keeper.search((process / "cmdline").read_bytes()):
+                return True
+    return False
+
+
+def has_firewall_rules() -> bool | None:
+    """Return whether the Ansible role's rules are loaded, or None if they are not enabled or only root could tell."""
+    if os.geteuid() or not (UNIT_DIR / WANTS / "rostra-firewall.service").exists():
+        return None
+    return any("rule" in one for one in listed_table("rostra"))
+
+
+def replaced_libraries(data_dir: str) -> dict[str, list[str]] | None:
+    """Return, by unit, the libraries that its main process loaded before an update. Return None without permission."""
+    found = {}
+    for unit, lock in _LOCKS.items():
+        if not (process := host.holder(Path(data_dir, lock))):
+            continue
+        try:
+            paths = _REPLACED.findall(Path(f"/proc/{process.pid}/maps").read_text(errors="replace"))
+        except PermissionError:
+            return None
+        # The proxies' supervisor is meant to outlive upgrades of Rostra, which replace its Python packages.
+        if names := {Path(path).name for path in paths if unit != "rostra-proxies" or "/site-packages/" not in path}:
+            found[unit] = sorted(names)
+    return found
+
+
+def replacements(data_dir: str, config_paths: Iterable[str]) -> dict[str, str]:
+    """Return the replacement for each piece of advice that needs systemd, or nothing if systemd runs the agent."""
+    log = Path(data_dir, "agent.log")  # `rostra init -start` creates it
+    if SYSTEMD_DIR.exists() and (not log.exists() or (UNIT_DIR / WANTS / "rostra.service").exists()):
+        return {}
+    flags = (f"-config-{'dir' if os.path.isdir(one) else 'file'}={one}" for one in config_paths)
+    start = f"`{shlex.join(['rostra', 'agent', *flags])}`"
+    agent = host.holder(Path(data_dir, "agent.lock"))
+    restart = f"`kill {agent.pid}`, wait for it to exit, then {start}" if agent else start
+    output = str(log) if log.exists() else "the agent's output"
+    return {
+        "`systemctl start rostra`": start,
+        "`systemctl restart rostra`": restart,
+        "`systemctl start rostra-server`": restart,  # the server process is a child of the agent
+        "`systemctl restart rostra-server`": restart,
+        "`systemctl reload rostra`": f"`kill -HUP {agent.pid}`" if agent else start,
+        "`journalctl -u rostra`": output,
+        "`journalctl -u rostra-server`": output,
+        "set `LimitNOFILE=65536` in the systemd unit, and restart it": f"run `ulimit -n 65536`, then {restart}",
+    }

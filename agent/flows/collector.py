@@ -18,15 +18,17 @@ from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any, TypeVar
 
+import orjson
+
 from rostra.acl.intention import HERE
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.definitions.proxy_kinds import PROXIES
 from rostra.agent.envoy.instances import Envoys
-from rostra.agent.flows import unknown_keys
 from rostra.agent.flows.flow_log import Answer, FlowLog
 from rostra.agent.flows.lines import Lines, Served
 from rostra.agent.flows.pipes import Pipes
 from rostra.agent.registration.proxy_choice import service_of
+from rostra.agent.xds.authorization.jwt_reasons import FAILURE_PREFIX, OF_OTHER_KEYS
 from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, SOURCE, Counts, Flow, FlowQuery
 from rostra.mesh.proxy_limits import BY_RULE
 from rostra.runtime.clocks.trusted_clock import TrustedClock
@@ -74,7 +76,7 @@ class FlowCollector:
         self._thread = ThreadPoolExecutor(1, "ledger")
         self._tasks = Tasks("agent.flows")
         self._pipes = Pipes(self._heard)
-        self._key_pipes = Pipes(partial(unknown_keys.refetch, envoys))
+        self._key_pipes = Pipes(partial(refetch, envoys))
         self._warnings = logging.RateLimited(log, 60.0)
         self._text = bytearray()
         self._calls = list[tuple[Flow, Counts]]()
@@ -303,3 +305,19 @@ def packed(answer: Answer) -> FlowBlocks:
             break
         blocks.append(block)
     return {"blocks": blocks, "is_partial": answer.is_partial or room < 0 or len(answer.tallies) > FLOWS_MAX}
+
+
+def refetch(envoys: Envoys, lines: bytes) -> None:
+    """Read Envoy's reports of tokens that no key verifies (`observability/flows.py`), and have the keys fetched again.
+
+    The reports have their own FIFO, so that a key rotation does not depend on the flow log.
+    """
+    for provider in {name for line in set(lines.splitlines()) for name in _providers(line)}:
+        envoys.files.keys.refetch(provider)
+
+
+def _providers(line: bytes) -> Iterator[str]:
+    with suppress(ValueError, AttributeError, KeyError, TypeError):  # an agent restart truncates one line
+        for key, value in orjson.loads(line)["jwt"].items():
+            if key.startswith(FAILURE_PREFIX) and value["message"].startswith(OF_OTHER_KEYS):
+                yield key.removeprefix(FAILURE_PREFIX)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import random
 import ssl
-from collections.abc import Awaitable, Callable
+import struct
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -16,13 +18,11 @@ from dnslib import QTYPE, DNSError, DNSRecord
 
 from rostra.agent.context import Agent
 from rostra.agent.front.attachment import Attachment, store
-from rostra.agent.front.bypass import has_direct_connections
 from rostra.agent.front.comparison import dns_facts
 from rostra.agent.front.consul import ASK_S, ConsulAgent, tls_context
 from rostra.agent.front.grpc_ports import GrpcPorts
 from rostra.agent.front.home import Home
 from rostra.agent.front.http import FrontServer
-from rostra.agent.front.liveness import PROBE_EVERY_S, Liveness
 from rostra.agent.front.obstacles import check_sidecar, obstacles
 from rostra.agent.front.own_ports import OwnPorts
 from rostra.agent.front.phase import Phases
@@ -30,10 +30,11 @@ from rostra.agent.front.probes import Probes
 from rostra.agent.front.services import FollowedServices
 from rostra.agent.front.tokens import DefaultToken, HostToken, is_management
 from rostra.agent.http.routing import Route
+from rostra.agent.registration.local import LocalAgent
 from rostra.dns.serve import DnsServer
 from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
-from rostra.runtime.migration.front import Port, with_grpc
+from rostra.runtime.migration.front import RELAY_NETWORK, Port, with_grpc
 from rostra.runtime.migration.front_obstacles import to_detaching, to_unfronting
 from rostra.server.state.transfer.migration import FINAL, NOT_MIGRATING, BeginMigration
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
@@ -44,6 +45,18 @@ COMPARE_EVERY_S = 2.0
 INSPECT_EVERY_S = 5.0
 #: Registrations wait at most this long while `rostra migrate retire` takes over the checks.
 PAUSE_S = 60.0
+_ESTABLISHED = "01"
+CHECK_ID = "consul:agent"
+PROBE_EVERY_S = 1.0
+#: Probes are counted instead of seconds, so that a stall of this process does not look like one of Consul's.
+FAILED_PROBES_MAX = 4
+_STOPPED = {
+    "ID": CHECK_ID,
+    "Name": "Consul's agent is stopped",
+    "Notes": "It runs this host's checks until `rostra migrate retire`. Start it again.",
+    "TTL": "24h",
+    "Status": "critical",
+}
 
 
 @dataclass(frozen=True)
@@ -470,3 +483,55 @@ class Host:
         of_consul = await self._consul.resolve(port, query)
         async with asyncio.timeout(ASK_S):
             return dns_facts(of_consul), dns_facts(await replies.get())
+
+
+def has_direct_connections(ports: Sequence[Port]) -> bool:
+    """Return whether a client other than this agent is connected to Consul on a redirected port. Blocks."""
+    listeners = {(port.host, port.of_consul) for port in ports if port.front and port.protocol != "dns"}
+    relay = ipaddress.ip_network(RELAY_NETWORK)
+    for table in ("tcp", "tcp6"):
+        with suppress(FileNotFoundError), open(f"/proc/thread-self/net/{table}", encoding="ascii") as lines:
+            for _, local, remote, state, *_ in map(str.split, lines):
+                if state == _ESTABLISHED and _address(remote) not in relay:
+                    number = int(local[-4:], 16)
+                    if listeners & {("0.0.0.0", number), (str(_address(local)), number)}:
+                        return True
+    return False
+
+
+def _address(end: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    """Decode "0100007F:2134", whose address is a series of 32-bit words in the host's byte order."""
+    words = struct.iter_unpack("!I", bytes.fromhex(end[:-5]))
+    address = ipaddress.ip_address(b"".join(struct.pack("=I", *word) for word in words))
+    return getattr(address, "ipv4_mapped", None) or address
+
+
+class Liveness:
+    """Takes this host's instances out of service while its Consul agent is stopped, because nothing runs their checks.
+
+    `copy` refreshes the check results, which must precede the return to service.
+    """
+
+    def __init__(self, local: LocalAgent, consul: ConsulAgent, copy: Callable[[], Awaitable[None]]) -> None:
+        self._local = local
+        self._consul = consul
+        self._copy = copy
+        self._failed_probes = 0
+
+    @property
+    def problems(self) -> list[str]:
+        is_stopped = CHECK_ID in self._local.checks
+        return ["Consul's agent is stopped, so this host's instances are critical: start it"] if is_stopped else []
+
+    async def probe(self) -> None:
+        self._failed_probes = 0 if await self._consul.is_running() else self._failed_probes + 1
+        if CHECK_ID not in self._local.checks:
+            if self._failed_probes > FAILED_PROBES_MAX:
+                await self._local.register_check(_STOPPED)
+        elif not self._failed_probes:
+            await self._copy()
+            await self.clear()
+
+    async def clear(self) -> None:
+        if CHECK_ID in self._local.checks:
+            await self._local.deregister_check(CHECK_ID)

@@ -10,9 +10,14 @@ The agent's access rules and size limits apply first. There is no fast path, bec
 
 from __future__ import annotations
 
+import asyncio
+import gzip
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
+
+import orjson
 
 from rostra.agent.api.agent.services import settled
 from rostra.agent.context import Agent
@@ -22,7 +27,6 @@ from rostra.agent.front.comparison import BODY_BYTES_MAX, Comparison, http_facts
 from rostra.agent.front.consul import PROBE_HEADER, ConsulAgent
 from rostra.agent.front.home import Home, Send
 from rostra.agent.front.indexes import without
-from rostra.agent.front.logins import TOKEN_ROUTES, await_token, settle_token
 from rostra.agent.front.services import FollowedServices
 from rostra.agent.front.tokens import DefaultToken
 from rostra.agent.http.consul_api import respond
@@ -31,7 +35,7 @@ from rostra.agent.http.routing import Request, Response, Route
 from rostra.agent.http.server.app import HttpServer
 from rostra.agent.http.server.connection import Connection
 from rostra.runtime.migration.front import RELAY_HEADER
-from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader
+from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
 
 _OF_ROSTRA = ("/v1/agent/migration", "/v1/operator/migration", "/v1/internal/page/", "/v1/rostra/")
 _REGISTRATIONS = ("/v1/agent/service/", "/v1/agent/check/", "/v1/agent/maintenance")
@@ -39,6 +43,10 @@ _SET_TOKENS = ("/v1/agent/token/", "/v1/agent/reload")
 #: Both clusters have these, so they need no confirmation of the home.
 _OF_CATALOG = ("/v1/health/", "/v1/catalog/", "/v1/status/", "/v1/coordinate/")
 _COMPARED = ("/v1/health/", "/v1/catalog/service", "/v1/catalog/connect/", "/v1/catalog/nodes")
+#: How long a request waits for the leader to copy a token to Consul, or to delete it there.
+TOKEN_COPY_S = 8.0
+_LOGOUT = "/v1/acl/logout"
+TOKEN_ROUTES = ("/v1/acl/login", "/v1/acl/oidc/callback", "/v1/acl/token", "/v1/acl/token/{id}/clone", _LOGOUT)
 
 
 class FrontServer(HttpServer):
@@ -162,3 +170,36 @@ class FrontServer(HttpServer):
         except (HttpError, BadRequest, Denied) as error:
             of_rostra = error_response(error)
         return http_facts(of_consul), http_facts(of_rostra)
+
+
+# Makes new tokens and logouts work in both clusters, although the leader copies them only a moment later.
+
+
+async def settle_token(
+    consul: ConsulAgent, home: Home, path: str, request: Request, response: Response, to_rostra: Send
+) -> Response:
+    """Return the response for one of `TOKEN_ROUTES` once Consul agrees with it. `response` is that of the home."""
+    if path != _LOGOUT and not home.is_consul and response.status == 200:
+        body = gzip.decompress(response.body) if "Content-Encoding" in response.headers else response.body
+        await await_token(consul, orjson.loads(body)["SecretID"])
+    elif path == _LOGOUT and home.is_consul and response.status == 403:
+        # After the way back, only Rostra knows that the token is from a login. The leader then deletes the copy.
+        with suppress(HttpError, RostraError):
+            of_rostra = await to_rostra(request)
+            if of_rostra.status == 200 and await await_token(consul, request.own_token, exists=False):
+                return of_rostra
+    return response
+
+
+async def await_token(consul: ConsulAgent, token: str, *, exists: bool = True) -> bool:
+    """Wait until Consul's servers have, or no longer have, a token. Return False if that cannot be confirmed.
+
+    Consul's agent would cache a token as unknown if it were used any earlier.
+    """
+    before, after = (403, 200) if exists else (200, 403)
+    until = time.monotonic() + TOKEN_COPY_S
+    with suppress(RostraError):
+        while (status := (await consul.ask("/v1/acl/token/self", token)).status) == before and time.monotonic() < until:
+            await asyncio.sleep(0.1)
+        return status == after
+    return False

@@ -7,22 +7,24 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.agent.cluster.caching.live import WatchedRows
 from rostra.agent.cluster.contact import PROBE_S, Contact, Phase
 from rostra.agent.offline.api_reads import StoredReads
 from rostra.agent.offline.api_watches import ApiWatches
 from rostra.agent.offline.dns_watches import DnsWatches
-from rostra.agent.offline.leaves import StoredLeaves
-from rostra.agent.offline.mesh_watches import MeshWatches
+from rostra.agent.offline.leaves import LEAF_KIND, UNUSED_KEPT_S, StoredLeaves
 from rostra.agent.offline.outage import RETURN_REMEDY, AgeLimit, Outage
 from rostra.agent.offline.own_services import OwnServices
+from rostra.agent.offline.record import RecordKey
 from rostra.agent.offline.stamp import StampSlot
 from rostra.agent.offline.state_file import DISK_REMEDY, Owner, StateFile
 from rostra.agent.offline.tokens import TOKEN_KIND, StoredTokens
-from rostra.agent.offline.watch import PROBLEM_S, key_of
+from rostra.agent.offline.watch import LINGER_S, PROBLEM_S, StoredWatch, StoredWatches, key_of
 from rostra.agent.proxycfg.revocation import TokenProblem
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.anti_entropy import AntiEntropy
@@ -32,9 +34,13 @@ from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.metrics import Metrics
-from rostra.server.state.discovery.catalog import BARE_SERVICE_NAMES
+from rostra.server.state.discovery.catalog import BARE_SERVICE_NAMES, Nodes, ServiceNames
+from rostra.server.state.discovery.health import InstanceQuery
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import NodeRow
+from rostra.server.state.federation.imported import ImportedInstances
+from rostra.server.state.membership.cluster import Members
+from rostra.server.state.mesh.gateway import GatewayInstances
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.status import SITE_DEFAULTS
 from rostra.wire.reasons import Reason
@@ -51,6 +57,8 @@ MAINTAIN_S = 2.0
 REWRITE_S = 600.0
 #: The time limit of the last write when the agent stops.
 STOP_S = 0.4
+#: The queries that only say where services are. Every other query, including a future one, holds permissions.
+ENDPOINT_QUERIES = (InstanceQuery, GatewayInstances, ImportedInstances, ServiceNames, Nodes, Members)
 
 
 class Endurance(NamedTuple):
@@ -413,3 +421,65 @@ class OfflineState:
         if confirmed_at is None:
             return Endurance(0.0, "no usable state is stored")
         return Endurance(max(0.0, limit.seconds - abs(self.outage.now() - confirmed_at)), limit.setting)
+
+
+@dataclass(eq=False, repr=False)
+class MeshWatches(StoredWatches):
+    """The stored watches from which the snapshots of all proxies and gateways are built."""
+
+    permissions: StateFile
+    endpoints: StateFile
+
+    def __post_init__(self) -> None:
+        self._unwatched = set(_query_keys(self.permissions))
+        self.permissions.are_new_records_urgent = True
+        self.endpoints.are_new_records_urgent = True
+
+    def live(self, query: Query[Any], *, token: str = "") -> WatchedRows[Any]:
+        key = key_of(query, token)
+        watch = self.watches.get(key)
+        if watch is None:
+            self._unwatched.discard(key)
+            holds_permissions = not isinstance(query, ENDPOINT_QUERIES)
+            file = self.permissions if holds_permissions else self.endpoints
+            watch = StoredWatch(self, key, self.results, query, token, file, holds_permissions=holds_permissions)
+            self.watches[key] = watch
+        watch.touch()
+        return watch
+
+    def may_restore(self, token: str) -> bool:
+        return not self.tokens.has_acls or self.tokens.recall(token) is not None
+
+    def report_missing(self, key: RecordKey) -> None:
+        problem = (
+            f"a proxy waits for a result that was never stored ({key.kind}), because it is new or has just changed"
+        )
+        conditions.report(self.part, problem, "Bring the servers back.", for_s=PROBLEM_S)
+
+    def permissions_changed(self) -> None:
+        """Remove the permissions that no watch keeps current: the same deny may be missing from them."""
+        while self._unwatched:
+            self.permissions.remove(self._unwatched.pop())
+
+    @property
+    def confirmed_at(self) -> float | None:
+        """When the stored permissions were last known to be current; None if there are none."""
+        records = self.permissions.records
+        return max((records[key].confirmed_at for key in _query_keys(self.permissions)), default=None)
+
+    def maintain(self) -> None:
+        """Update the records' times, and remove what no proxy uses. Call this only with a leader."""
+        for watch in list(self.watches.values()):
+            watch.update_times()
+            if watch.idle_s > (0.0 if watch.refusal else LINGER_S):
+                watch.close()
+                self._unwatched.add(watch.key)
+        for file in (self.permissions, self.endpoints):
+            for key in _query_keys(file):
+                if key not in self.watches and self.outage.age_s(file.records[key]) > UNUSED_KEPT_S:
+                    self._unwatched.discard(key)
+                    file.remove(key)
+
+
+def _query_keys(file: StateFile) -> list[RecordKey]:
+    return [key for key in file.records if key.kind not in (TOKEN_KIND, LEAF_KIND)]

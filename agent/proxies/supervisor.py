@@ -11,9 +11,10 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+import socket
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -21,13 +22,15 @@ from typing import Any
 
 from rostra.agent.companion_units import PROXIES_FILE, PROXIES_LOCK
 from rostra.agent.config import Config, ConfigErrors, load
+from rostra.agent.envoy.admin import short_path
 from rostra.agent.envoy.supervision.process import Envoy
+from rostra.agent.envoy.supervision.succession import UNIT_PREFIX
 from rostra.agent.proxies.builtin import Builtin
-from rostra.agent.proxies.unit_conditions import mirror_conditions, publish_conditions
+from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.concurrency.tasks import Tasks, describe_os_error, wait_at_most
 from rostra.runtime.network import event_loop
+from rostra.runtime.observability import conditions, log_queue
 from rostra.runtime.observability import log as _log
-from rostra.runtime.observability import log_queue
 from rostra.runtime.observability.escape import escape
 from rostra.runtime.process import core_dumps, signals, systemd
 from rostra.runtime.storage import damaged_files
@@ -43,6 +46,11 @@ FILE = PROXIES_FILE
 SHARED = ""
 
 log = _log.get("agent.proxies")
+SOCKET = "proxies.sock"
+POLL_S = 1.0
+RESPONSE_S = 10.0
+RESPONSE_BYTES_MAX = 8 << 20
+_SILENT = ("supervisor", "it does not respond", "Restart rostra-proxies.service.", False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,3 +307,53 @@ def read_wanted(data: bytes) -> Wanted:
         raise BadRequest(
             f"{FILE} in the data directory is damaged ({e!r}): restart the agent, which rewrites it"
         ) from None
+
+
+# Show the conditions of `rostra connect proxies` among those of the agent.
+#
+# The unit sends them as JSON to each client of a socket in the data directory. Unlike a file, that works on a full
+# disk.
+
+
+async def publish_conditions(directory: Path) -> None:
+    """Serve this process's conditions until cancelled. Raises OSError."""
+
+    def respond(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            writer.write(json.dumps(conditions.current()).encode() + b"\n")
+
+    path = directory / SOCKET
+    path.unlink(missing_ok=True)
+    with socket.socket(socket.AF_UNIX) as listener:
+        with short_path(path) as short:
+            listener.bind(short)
+        path.chmod(0o600)
+        with closing(await asyncio.start_unix_server(respond, sock=listener)):
+            await asyncio.Event().wait()
+
+
+async def mirror_conditions(directory: Path) -> None:
+    """Copy the unit's conditions to this process until cancelled."""
+    shown = set[str]()
+    while True:
+        rows = await _fetch(directory)
+        for part, problem, remedy, is_critical in rows:
+            conditions.record(UNIT_PREFIX + part, problem, remedy, is_critical=is_critical, for_s=2 * RESPONSE_S)
+        current = {row[0] for row in rows}
+        for part in shown - current:
+            conditions.clear(UNIT_PREFIX + part)
+        shown = current
+        await next_tick(POLL_S)
+
+
+async def _fetch(directory: Path) -> list[tuple[str, str, str, bool]]:
+    try:
+        async with asyncio.timeout(RESPONSE_S):
+            with short_path(directory / SOCKET) as short:
+                reader, writer = await asyncio.open_unix_connection(short, limit=RESPONSE_BYTES_MAX)
+            with closing(writer):
+                return [tuple(row[:4]) for row in json.loads(await reader.readline())]
+    except TimeoutError:
+        return [_SILENT]
+    except (OSError, ValueError):  # the unit is restarting, or runs an earlier release
+        return []

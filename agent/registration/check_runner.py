@@ -10,22 +10,24 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections import deque
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Protocol
 
 from rostra.agent.checks import kinds, tcp
-from rostra.agent.checks.check import CRITICAL, PASSING, Result, Thresholds, cap_reported, expired_output
+from rostra.agent.checks.check import CRITICAL, PASSING, WARNING, Result, Thresholds, cap_reported, expired_output
 from rostra.agent.checks.exposed import ExposedChecks
 from rostra.agent.checks.flaps import Flaps
 from rostra.agent.checks.periodic import Deadline, run_periodically
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.cluster.interface import Servers
 from rostra.agent.registration import following
-from rostra.agent.registration.alias_check import alias_result, follow
 from rostra.agent.registration.bounds import check_bytes
 from rostra.agent.registration.changes import ChangeFeed
-from rostra.agent.registration.held_changes import HeldChanges
 from rostra.agent.registration.inventory import Inventory
 from rostra.agent.registration.last_run import Gap
 from rostra.agent.registration.local_files import STATES
@@ -39,11 +41,16 @@ from rostra.runtime.observability import log as _log
 from rostra.server.state.engine.normalize import is_worse
 from rostra.server.state.engine.rows import (
     CheckRow,
+    is_maintenance,
+    read_row,
 )
-from rostra.wire.errors import BadRequest, NotFound
+from rostra.server.state.history.timeline import OUTPUT_CHARS_MAX
+from rostra.wire.errors import BadRequest, NotFound, RostraError
+from rostra.wire.methods.timeline import HELD_CHANGES_MAX, TIMELINE_REPORT, HeldChange
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.caching.cache import Results
+    from rostra.agent.cluster.interface import Key
 
 log = _log.get("agent.local")
 
@@ -53,6 +60,15 @@ STATUS_TELL_S = 10.0
 LOGGED_OUTPUT_CHARS_MAX = 256
 #: How long a sidecar that passed may take to listen again after a restart of the agent.
 SIDECAR_SETTLES_S = 5.0
+#: The limit on changes that wait to be reported. The oldest are dropped.
+WAITING_MAX = 512
+REPORT_EVERY_S = 1.0
+#: The pause after an older server has refused a report. It logs each refusal.
+UNSUPPORTED_S = 60.0
+#: The outputs by which the catalog shows that a check of another node has no result yet.
+_NO_RESULT = (Gap.ABSENCE.value, Gap.REBOOT.value)
+#: The end of the output of an alias whose target has no output.
+_MIRRORS_NO_OUTPUT = '" failing: '
 
 
 class CheckSettings(Protocol):
@@ -356,3 +372,124 @@ class CheckRunner:
         if check.spec is not None and self._inventory.checks.get(check.row.id) is check:
             state = check.to_keep(self._settings.wall())
             self._store.save_soon(check.row.id, state, fails_closed=state["status"] != PASSING)
+
+
+# Report the check changes that flap damping keeps out of the catalog, so that the health history has them too.
+#
+# The reports bypass the Raft log, which flap damping exists to protect.
+
+
+class HeldChanges:
+    """The held changes that no server has stored yet. `wall` returns seconds since 1970."""
+
+    def __init__(self, wall: Callable[[], float]) -> None:
+        self._wall = wall
+        self._waiting: deque[HeldChange] = deque(maxlen=WAITING_MAX)
+        self._has_changes = asyncio.Event()
+        self._last_ms = 0
+
+    def add(self, check_id: str, previous_status: str, status: str, output: str) -> None:
+        at_ms = int(self._wall() * 1000)
+        if 0 <= self._last_ms - at_ms < WAITING_MAX:  # the time identifies a change, so it must not repeat
+            at_ms = self._last_ms + 1
+        self._last_ms = at_ms
+        self._waiting.append((at_ms, check_id, previous_status, status, output[:OUTPUT_CHARS_MAX]))
+        self._has_changes.set()
+
+    async def report(self, servers: Servers) -> None:
+        """Send the changes to this agent's server, until cancelled."""
+        while True:
+            await self._has_changes.wait()
+            await asyncio.sleep(REPORT_EVERY_S)
+            if not servers.connected:  # a report that waited for a connection would carry an outdated time
+                continue
+            changes = list(islice(self._waiting, HELD_CHANGES_MAX))
+            try:
+                await servers.call(TIMELINE_REPORT, {"now_ms": int(self._wall() * 1000), "changes": changes}, once=True)
+            except BadRequest:
+                await asyncio.sleep(UNSUPPORTED_S)
+            except RostraError:
+                continue
+            while self._waiting and self._waiting[0] in changes:
+                self._waiting.popleft()
+            if not self._waiting:
+                self._has_changes.clear()
+
+
+# Alias checks, which mirror the health of another service or node.
+#
+# For a target on this node, `check_runner.py` calls the pure `alias_result` whenever the target changes. A target on
+# another node is followed with watches.
+
+
+def alias_result(node: str, service_id: str, checks: Iterable[CheckRow], *, service_exists: bool) -> Result:
+    """Return the worst status among the node's own checks and, if `service_id` is set, those of that service."""
+    status = PASSING
+    output = "No checks found."
+    for check in checks:
+        if check.service_id and check.service_id != service_id:
+            continue
+        if check.status == PASSING:
+            if status == PASSING:
+                output = "All checks passing."
+            continue
+        if check.status == WARNING and status != PASSING:
+            continue
+        status = WARNING if check.status == WARNING else CRITICAL
+        output = f'Aliased check "{check.name}" failing: {check.output}'
+        if status == CRITICAL:
+            break
+    if service_id and not service_exists:
+        return Result(CRITICAL, f"Service {service_id} could not be found on node {node}")
+    return Result(status, output)
+
+
+def follow(spec: CheckSpec, results: Results, observe: Callable[[Result, bool], None]) -> Callable[[], None]:
+    """Watch a service on another node, and return a function that stops the watches.
+
+    `observe` gets the service's health, and whether it has failed: a check without a result has not. A new check shows
+    its first result only by a change of its status or output, so a first failure without any output is missed.
+    """
+    from rostra.server.state.discovery.catalog import NodeServices
+    from rostra.server.state.discovery.health import NodeChecks
+
+    services = results.live(NodeServices(spec.alias_node), token=spec.token)
+    checks = results.live(NodeChecks(spec.alias_node), token=spec.token)
+
+    def is_mirrored(check_id: Key) -> bool:
+        row = checks.rows.get(check_id)
+        return row is not None and read_row(CheckRow, row).service_id in ("", spec.alias_service)
+
+    mirrored = set(filter(is_mirrored, checks.rows))
+    new_ids: set[str] = set()
+
+    def checks_changed() -> None:
+        mirrored.difference_update(checks.changed_keys)
+        mirrored.update(filter(is_mirrored, checks.changed_keys))
+        refresh()
+
+    def refresh() -> None:
+        nonlocal new_ids
+        if services.is_ready and checks.is_ready:
+            rows = [read_row(CheckRow, checks.rows[key]) for key in sorted(mirrored)]
+            exists = ("s", spec.alias_service) in services.rows
+            mirror = partial(alias_result, spec.alias_node, spec.alias_service, service_exists=exists)
+            blank = filter(_looks_new, rows)
+            new_ids = {row.id for row in blank if row.id in new_ids or row.modify_index == row.create_index}
+            with_results = [row for row in rows if row.id not in new_ids and not row.output.endswith(_NO_RESULT)]
+            observe(mirror(rows), mirror(with_results).status == CRITICAL)
+
+    removers = (services.on_change(refresh), checks.on_change(checks_changed))
+    asyncio.get_running_loop().call_soon(refresh)
+
+    def stop() -> None:
+        for remove in removers:
+            remove()
+
+    return stop
+
+
+def _looks_new(row: CheckRow) -> bool:
+    """Return whether an agent runs this check, and it is critical without any output."""
+    is_run = bool(row.type) and not is_maintenance(row.id)
+    return is_run and row.status == CRITICAL and (not row.output or row.output.endswith(_MIRRORS_NO_OUTPUT))

@@ -11,5 +11,4 @@ formats.py         encodes OTLP, Zipkin and Datadog
 control_spans.py   spans of writes and xDS pushes
 proxies.py         receives the proxies' records; `records.py` turns them into log lines and spans
 envoy_connections.py  records of Envoy's TCP connections, from the flow log
-log_files.py       writes access logs to stdout or rotated files
 """

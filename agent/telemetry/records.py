@@ -102,7 +102,7 @@ def of_envoy(told: Json, traffic: Traffic) -> Json:
 
 
 def of_builtin(row: Any, service: str, policy: Policy) -> Json:
-    """Build a record from a row that the built-in proxy sent (`connect_proxy/records.py`). Raises ValueError.
+    """Build a record from a row that the built-in proxy sent (`connect_proxy/flows.py`). Raises ValueError.
 
     The local end of the connection is always named `service`, so a proxy cannot report traffic as another service.
     """

@@ -113,7 +113,7 @@ class Origin(NamedTuple):
 
 
 class Alternatives(NamedTuple):
-    """The rule that gives the endpoints of a TCP cluster further addresses. See `upstreams/alternatives.py`."""
+    """The rule that gives the endpoints of a TCP cluster further addresses. See `upstreams/clusters.py`."""
 
     addresses: int
     seed: str = ""

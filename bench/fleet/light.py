@@ -29,9 +29,10 @@ from rostra.agent.context import Agent
 from rostra.agent.http.blocking import lock_clients
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.trust_report import report_trust_bundles
-from rostra.agent.wiring import connection, dns, parts, running
+from rostra.agent.wiring import parts, running
 from rostra.agent.wiring.lifetime import Lifetime
 from rostra.agent.wiring.own_node import OwnNode
+from rostra.agent.wiring.running import serve_dns
 from rostra.agent.wiring.server_search import ServerSearch
 from rostra.dns.serve import DnsServer
 from rostra.runtime.process import tuning
@@ -129,7 +130,7 @@ async def _serve_mesh(node: OwnNode, lifetime: Lifetime, link: ServerLink, agent
 
 
 async def _postpone_dns(*given: Any) -> None:
-    SPEAKER.get().start_dns = partial(dns.serve_dns, *given)
+    SPEAKER.get().start_dns = partial(serve_dns, *given)
 
 
 async def _skip(result: Any = None) -> Any:
@@ -200,7 +201,7 @@ def lighten(dials_at_once: int = 0) -> None:
     """Remove per-process parts from the agent's wiring, and let all agents share decoded data."""
     if dials_at_once:
         _Link.dials = asyncio.Semaphore(dials_at_once)
-    connection.ServerLink = _Link
+    running.ServerLink = _Link
     running.build_http = lambda *_: SimpleNamespace(lock_clients=SimpleNamespace(may_have_holders=lambda: False))
     running.add_gauges = lambda *_: None
     running.serve_http = lambda *_: _skip(("", ""))

@@ -11,6 +11,5 @@ introduction.py         lets a server reach one whose member list is too old to 
 incarnation.py          records that a server has run in this data directory, and how far its log went
 autopilot.py            promotes healthy servers and removes dead ones
 divergence.py           compares this server's writes with those of the other servers
-build.py                identifies the code that this server runs
 clock_monitor.py        compares this server's clock with those of the other servers
 """

@@ -8,9 +8,9 @@ from typing import Any
 from rostra.runtime.concurrency.read_queue import Usage
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
+from rostra.runtime.observability.conditions import Condition
 from rostra.server.leader.departures import long_failed
 from rostra.server.leader.startup import Startup
-from rostra.server.methods.sick_servers import unhealthy_servers
 from rostra.server.node.heavy_clients import HeavyClient
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -28,7 +28,9 @@ from rostra.wire.methods.status import (
     PING,
     REPORT_HEAVY_CLIENT,
     SERVER_CONDITIONS,
+    SERVER_HEALTH_PART,
     SERVER_METRICS,
+    SICK_SERVER_REMEDY,
     SITE_DEFAULTS,
     STATUS_LEADER,
     STATUS_PEERS,
@@ -122,3 +124,19 @@ class StatusMethods:
         except ValueError as e:
             raise BadRequest(str(e)) from None
         return ()
+
+
+def unhealthy_servers(health: ClusterHealth, now_ms: int) -> list[Condition]:
+    """Turn autopilot's verdict on each server into a condition, which `rostra doctor` can read without a token."""
+    leader = next((one["name"] for one in health["servers"] if one["leader"]), "")
+    return [
+        Condition(
+            SERVER_HEALTH_PART,
+            f"the leader {leader} finds server {one['name']} ({one['address']}) unhealthy: {one.get('reason', '')}",
+            SICK_SERVER_REMEDY.format(server=one["name"]),
+            is_critical=False,
+            age_s=max(0, now_ms - one["stable_since_ms"]) / 1000,
+        )
+        for one in health["servers"]
+        if not one["healthy"]
+    ]

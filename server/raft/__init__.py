@@ -9,7 +9,7 @@ proposals.py             batches writes into entries; `applying.py` applies comm
 read_index.py            confirms leadership for consistent reads
 pysyncobj_adapter.py     the only user of pysyncobj's private names, apart from `_onMessageReceived` in `log.py`
 message_filter.py        checks the messages to and from pysyncobj, with `elections.py` and `replication.py`
-lag.py                   measures the followers' lag in time; `write_timer.py` compares the servers' disks
+write_timer.py           compares the servers' disks
 leadership_transfer.py   transfers leadership to another server
 configuration.py         the member list; `active_configuration.py` tracks which list is in force
 configuration_change.py  how the leader changes that list

@@ -9,14 +9,15 @@ leader too, because pysyncobj always counts the leader toward the majority and w
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable
+from operator import itemgetter
 
 from msgspec import Struct, field
 from pysyncobj.node import Node
 
 from rostra.server.raft.configuration import Member
-from rostra.server.raft.lag import LagClock
 from rostra.server.raft.messages import Message
 from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
@@ -28,6 +29,10 @@ MESSAGE_BYTES = 128 << 10
 WINDOW_BYTES = 512 << 10
 
 NEVER = -1
+#: The minimum interval between two samples, and so the precision of the lag.
+SAMPLE_NS = 100_000_000
+#: The samples cover at least five minutes. A longer lag is reported as the age of the oldest sample.
+SAMPLES_MAX = 3000
 
 
 class Follower(Struct):
@@ -331,3 +336,25 @@ class Replication:
             snapshot_progress=snapshot_progress,
             is_recovering=self._clock() < follower.recovers_until_ns,
         )
+
+
+class LagClock:
+    """Measures a follower's lag in time: for how long the leader has stored the oldest entry that the follower lacks.
+
+    Samples of the leader's durable index over time, in one term.
+    """
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES_MAX)  # (index, time in ns), oldest first
+        #: The caller skips `sample` until this time.
+        self.due_ns = 0
+
+    def sample(self, index: int, now_ns: int) -> None:
+        self.due_ns = now_ns + SAMPLE_NS
+        if not self._samples or index > self._samples[-1][0]:
+            self._samples.append((index, now_ns))
+
+    def lag_s(self, match_index: int, now_ns: int) -> float:
+        """Return the lag of a follower that has acknowledged the entries up to `match_index`."""
+        at = bisect_right(self._samples, match_index, key=itemgetter(0))
+        return (now_ns - self._samples[at][1]) / 1e9 if at < len(self._samples) else 0.0

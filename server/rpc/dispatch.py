@@ -12,22 +12,23 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from rostra.acl.authorizer import Authorizer
+from msgspec import Struct
+
+from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.mesh.jwt_requirements import WORD_LEVEL
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.node.forwarding import Origin, Spawn
 from rostra.server.node.handover import write_after_handover
 from rostra.server.node.policies import Compiling, when_compiled
 from rostra.server.node.server_node import ServerNode
+from rostra.server.node.state_age import StateAge
 from rostra.server.node.token_cache import TokenCache
 from rostra.server.node.watches import bytes_of, hashes_of
 from rostra.server.rpc.arguments import Peer, caller_of_peer, index_in, origin_in
 from rostra.server.rpc.fetch import answer_reads, check_reads
 from rostra.server.rpc.large_reads import LargeReads
-from rostra.server.rpc.method import MethodHandler
-from rostra.server.rpc.method_calls import MethodCall
+from rostra.server.rpc.method import MethodHandler, by_node_key, checked_by_handler
 from rostra.server.rpc.outcomes import AgentWrite, Proposed, settle, unforeseen
-from rostra.server.rpc.ping import Pings
 from rostra.server.rpc.returning_agents import ReturningAgents
 from rostra.server.state.access.acl import PERMISSIONS_KEY, TOKENS_LISTED_KEY, SetPolicy, last_expiry_ms, token_hash
 from rostra.server.state.commands import COMMAND_VOCABULARY, EDGE_VOCABULARY, QUERY_VOCABULARY
@@ -56,6 +57,7 @@ from rostra.wire.rpc import (
     FULL,
     HIDES,
     Served,
+    ServedBytes,
     ServedStream,
     pack_rows,
 )
@@ -83,6 +85,7 @@ _Answer = Callable[[Query[object], ServedStream, Authorizer], None]
 _OF_MESH_CA = frozenset(
     ("ca.roots", "ca.config", "ca.status", "ca.configure", "ca.rotate", "ca.request", "ca.import", "connect.sign")
 )
+ATTEMPTS_MAX = 3
 
 
 class Dispatcher:
@@ -472,3 +475,81 @@ def _query(served: Served, kind: str, args: dict[str, object]) -> Query[object]:
     query: Query[object] = QUERY_VOCABULARY.decode(kind, args)
     check_arguments(args)
     return query if served.peer.level >= WORD_LEVEL else for_older_agent(query)
+
+
+class Pings:
+    """A server's response to an agent's ping, which says how current the server's state is."""
+
+    def __init__(self, node: ServerNode) -> None:
+        self._node = node
+        self._age = StateAge(node)
+
+    def response(self, arguments: int) -> tuple[bool | int, ...]:
+        """Return whether a leader is known, the age of the state in ms, and one more field for each argument.
+
+        An agent accepts no field that it has not asked for. The third says that a large write has recently made
+        progress, and the fourth that one is being applied now.
+        """
+        node = self._node
+        known_leader, age_ms = self._age.measure()
+        return (known_leader, age_ms, node.forwarder.is_progressing, node.is_applying_large_write)[: 2 + arguments]
+
+
+# Runs the handler of an RPC method with the caller's permissions.
+#
+# A handler can take long, and reads what is written meanwhile. So the caller is authorized again whenever data leaves:
+# before the reply of a read method, and before each part of a stream. If a reply was filtered with permissions that
+# have changed since, the handler runs again.
+
+
+class _PermissionsChanged(Exception):
+    """The handler has filtered its reply with outdated permissions, and has sent nothing yet."""
+
+
+class MethodCall(Struct):
+    """One request for an RPC method."""
+
+    node: ServerNode
+    handler: MethodHandler
+    peer: Peer
+    args: dict[str, object]
+    caller: Caller | None
+    _can: Authorizer = EVERYTHING  # at the start of the handler
+    _has_sent: bool = False
+
+    async def run(self, stream: ServedBytes | None = None) -> object:
+        """Return the handler's reply. Raises RostraError."""
+        handler = self.handler
+        caller = self.caller
+        # A node that is authenticated by its key and sends no token does not act as the anonymous token.
+        is_by_node = handler.may is by_node_key and caller is not None and not caller.token
+        for _ in range(ATTEMPTS_MAX):
+            self._can = await self._authorize()
+            if handler.own_server is not None and not self.peer.local:
+                handler.own_server.check_remote(self.args, self.peer.name, self.peer.role)
+            self.node.set_audit_caller(None if is_by_node else caller)
+            try:
+                if stream is not None:
+                    stream.authorize = self._authorize_part
+                    return await handler.run(self.peer, self.args, caller, stream)
+                reply = await handler.run(self.peer, self.args, caller)
+                if not handler.is_read or self._can is EVERYTHING or await self._authorize() == self._can:
+                    return reply
+            except _PermissionsChanged:
+                continue
+        raise NoLeader("the token's permissions keep changing: retry the request")
+
+    async def _authorize(self) -> Authorizer:
+        node = self.node
+        may = self.handler.may
+        can = await when_compiled(partial(node.can, self.caller))
+        if can is not EVERYTHING and not may(can, node.tables, self.args):
+            raise node.refused(self.caller, can, lambda can: may(can, node.tables, self.args), repr(self.args))
+        return can
+
+    async def _authorize_part(self) -> None:
+        """Authorize a part of a stream. A handler that filters must have read all its rows before it sends any."""
+        can = await self._authorize()
+        if can != self._can and self.handler.may is checked_by_handler and not self._has_sent:
+            raise _PermissionsChanged
+        self._has_sent = True

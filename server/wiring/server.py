@@ -6,32 +6,55 @@ data directory, identity, listeners  →  bootstrap or admission  →  Raft log 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 from rostra.runtime.concurrency.tasks import (
     on_failure,
+    retry,
 )
 from rostra.runtime.observability import log_queue
 from rostra.runtime.observability.loop_lag import LoopSteps
 from rostra.runtime.process import systemd, tuning
+from rostra.runtime.storage.damaged_files import write_expendable
+from rostra.runtime.storage.data_directory import parse_socket_path
 from rostra.server.ca.vault_tokens import keep_tokens
 from rostra.server.leader.health_guard import keep_guard
 from rostra.server.leader.token_expiry import end_expired_watches
 from rostra.server.members.rediscovery import Rediscovery
 from rostra.server.methods.metrics import measured
 from rostra.server.raft.log import RaftLog
+from rostra.server.rpc.endpoint import Endpoint
+from rostra.server.rpc.listeners import listen, socket_path
+from rostra.server.rpc.shared_barrier import RECORD_S
 from rostra.server.settings import ServerSettings
+from rostra.server.state.engine.effects import (
+    Effect,
+    Effects,
+    JoinTokensChanged,
+    KeyRevoked,
+    MemberRemoved,
+    NameBound,
+    SnapshotAdopted,
+    TrustChanged,
+    may_include,
+)
 from rostra.server.state.tables import Tables
 from rostra.server.wiring.endpoint import build_endpoint
 from rostra.server.wiring.host import Host, remove_stale
 from rostra.server.wiring.lifetime import Lifetime
-from rostra.server.wiring.listeners import open_listeners, remove_socket
 from rostra.server.wiring.parts import Parts
 from rostra.server.wiring.raft import RaftRunner
-from rostra.server.wiring.trust import NodeKeys, TrustedCas
+from rostra.wire.errors import Conflict
+from rostra.wire.reads.barrier_record import SOCKET_NAME
+
+#: How long after its expiry a join token still passes TLS, so that its holder can be told that it has expired.
+EXPIRED_JOIN_TOKEN_MS = 3_600_000
+_KEY_EFFECTS: set[type[Effect]] = {NameBound, KeyRevoked, MemberRemoved}
 
 
 class Server:
@@ -185,3 +208,103 @@ class Server:
 
     def _rows(self) -> int:
         return len(self.node.watches) + self.node.tables.row_count()
+
+
+# The listeners of a server: the RPC port, the WAN port, and the Unix sockets for the agent on its host.
+
+
+def open_listeners(host: Host, lifetime: Lifetime, parts: Parts, endpoint: Endpoint) -> Path:
+    """Start to accept connections. Return the path of the Unix socket for RPC."""
+    s = host.settings
+    directory = host.directory
+    context = host.identity.server_context
+    has_server = parts.peers.has_server
+    endpoint.listen_tcp(host.listener, context, has_server, s.node_networks, s.wan_networks)
+    if s.wan_port:
+        with contextlib.suppress(Conflict):  # the port is optional: the RPC port serves the same
+            wan_listener = listen(s.bind, s.wan_port)
+            endpoint.listen_tcp(wan_listener, context, has_server, s.node_networks, s.wan_networks)
+    path = socket_path(directory)
+    if parts.shared_barrier.open(path.with_name(SOCKET_NAME)):
+        lifetime.tasks.supervise("share the barrier record", parts.shared_barrier.serve)
+        if s.heartbeat_s > RECORD_S:  # the Raft log renews the record twice per heartbeat interval
+            lifetime.tasks.supervise("renew the barrier record", parts.shared_barrier.renew)
+    endpoint.listen_unix(path, parts.shared_barrier.record_id)
+    write_expendable(directory / "server" / "socket", os.fsencode(path), parse_socket_path)
+    return path
+
+
+def remove_socket(host: Host, path: Path) -> None:
+    with contextlib.suppress(OSError):
+        path.unlink()
+        if path.parent != host.directory / "server":
+            path.parent.rmdir()  # made for it alone, see socket_path
+
+
+# Applies committed changes of node keys, CAs and join tokens to a server's connections and TLS listener.
+
+
+class NodeKeys:
+    """Ends the connections of nodes whose key is no longer valid."""
+
+    def __init__(self, parts: Parts, endpoint: Endpoint) -> None:
+        self._parts = parts
+        self._endpoint = endpoint
+
+    def follow(self, effects: Effects) -> None:
+        """Disconnect the nodes that were removed, whose key was revoked, or whose name went to another key."""
+        if not may_include(effects, _KEY_EFFECTS):
+            return  # most batches have only the effects of sessions
+        for effect in effects:
+            if isinstance(effect, NameBound):
+                self._parts.enrolment.bound(effect.name, effect.key_hash, effect.previous_key_hash, effect.at_ms)
+                self._parts.agents.close_displaced(effect.name, effect.key_hash)
+            elif isinstance(effect, MemberRemoved):
+                self._parts.agents.close_removed(effect.name)
+            elif isinstance(effect, KeyRevoked):
+                self._endpoint.cut_off(effect.key_hash)
+            elif isinstance(effect, SnapshotAdopted):
+                self._parts.agents.close_all_displaced(self._parts.node.store.tables.members.rows)
+                self._endpoint.cut_off_revoked()
+
+    def recheck(self, effects: Effects) -> None:
+        """Make all clients authenticate again, because `follow` has failed."""
+        if may_include(effects, _KEY_EFFECTS):
+            self._endpoint.disconnect_clients()
+
+
+class TrustedCas:
+    """Keeps the CAs that this server's TLS trusts up to date."""
+
+    def __init__(self, host: Host, lifetime: Lifetime, parts: Parts) -> None:
+        self._host = host
+        self._lifetime = lifetime
+        self._parts = parts
+        self._pending_cas: str | None = None  # join token CAs that are waiting to be loaded into TLS
+
+    def follow(self, effects: Effects) -> None:
+        if may_include(effects, {TrustChanged}):
+            self._parts.own_certificate.trust_changed()
+        if may_include(effects, {JoinTokensChanged}):
+            self._follow_join_tokens()
+
+    def _follow_join_tokens(self) -> None:
+        """Make the TLS listener accept the current join tokens and link tokens.
+
+        Recently expired tokens also pass the handshake, so that a node with such a token can be told that it has
+        expired.
+        """
+        since_ms = self._parts.node.trusted_clock.read().earliest_ms - EXPIRED_JOIN_TOKEN_MS
+        tables = self._parts.node.store.tables
+        cas = "".join(row.ca_pem for row in tables.join_tokens.rows.values() if row.expires_ms > since_ms)
+        cas += "".join(row.ca_pem for row in tables.link_tokens.rows.values() if row.expires_ms > since_ms)
+        is_following = self._pending_cas is not None
+        self._pending_cas = cas
+        if not is_following and not self._lifetime.tasks.stopped:
+            self._lifetime.spawn(retry("join tokens", self._load_join_token_cas))
+
+    async def _load_join_token_cas(self) -> None:
+        while (cas := self._pending_cas) is not None:
+            await asyncio.to_thread(self._host.identity.set_join_token_cas, cas)
+            if self._pending_cas is cas:
+                self._pending_cas = None

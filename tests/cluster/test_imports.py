@@ -12,7 +12,7 @@ from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.sites.wanted_imports import WantedImports
 from rostra.mesh.chain import Options, compile_chain
 from rostra.runtime.concurrency.tasks import Tasks
-from rostra.server.federation.imports import importer, wants
+from rostra.server.federation.imports import importer, parts
 from rostra.server.federation.imports.protocol import VERB, Quota
 from rostra.server.state.discovery.catalog import Deregister
 from rostra.server.state.discovery.health import ServiceInstances
@@ -102,8 +102,8 @@ async def test_datacenter_imports_what_its_agents_watch(tmp_path: Path, monkeypa
         assert statuses(here, web) == ["passing", "passing"]
         assert stored(here, "dc2") == before + 2
 
-        monkeypatch.setattr(wants, "SWEEP_EVERY_S", 0.0)
-        monkeypatch.setattr(wants, "WANT_EXPIRES_S", 0.0)
+        monkeypatch.setattr(parts, "SWEEP_EVERY_S", 0.0)
+        monkeypatch.setattr(parts, "WANT_EXPIRES_S", 0.0)
         await eventually(lambda: not states(here) and not ask(here, web))
         await here.node.own_write(DeleteLink("dc2"))
         assert not ask(here, ImportedGateways("dc2"))

@@ -12,7 +12,7 @@ import pytest
 
 from rostra.runtime.tls.link_token import parse_link_token
 from rostra.server.federation.admission.introductions import CARD_KEY
-from rostra.server.federation.admission.peering_token import PeeringToken, parse_peering_token
+from rostra.server.federation.admission.peering import PeeringToken, parse_peering_token
 from rostra.server.state.access.acl import SetPolicy, SetToken
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader
 from tests.support.federation.operator import ACLS, SHARED, Operator, operating

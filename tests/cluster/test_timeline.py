@@ -10,7 +10,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from rostra.agent.registration import held_changes
+from rostra.agent.registration import check_runner
 from rostra.server.state.discovery.catalog import Deregister, Register
 from rostra.server.state.history.timeline import Entry
 from rostra.wire.caller import Caller
@@ -30,7 +30,7 @@ OF_WEB = {"since_ms": 0, "until_ms": 1 << 60, "kinds": ["check"], "service": "we
 
 
 async def test_held_changes_outlive_their_service_and_every_servers_file(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(held_changes, "REPORT_EVERY_S", 0.01)
+    monkeypatch.setattr(check_runner, "REPORT_EVERY_S", 0.01)
     async with Cluster(tmp_path) as cluster, local_agent(wall=lambda: time.time() - 86_400) as local:
 
         async def expect_history(name: str) -> None:

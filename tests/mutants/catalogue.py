@@ -102,7 +102,7 @@ STALLS = "server/raft/stalls.py"
 STORAGE = "server/raft/persistence/storage.py"
 JOURNAL_FORMAT = "server/raft/persistence/journal_format.py"
 JOURNAL_REPLAY = "server/raft/persistence/journal_replay.py"
-JOURNAL_WRITER = "server/raft/persistence/journal_writer.py"
+JOURNAL_WRITER = "server/raft/persistence/journal.py"
 DRIVER = "server/raft/driver.py"
 PEER_EVENTS = "server/raft/peer_events.py"
 
@@ -850,7 +850,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "MOVED.5",
         "the list of another server counts as if each of those in it had said where it is",
-        "server/wiring/server_list.py",
+        "server/wiring/parts.py",
         ("self._peers.hear_say(member.id", "self._peers.hint(member.id"),
         by="tests/cluster/test_membership.py test_outdated_introduction_does_not_replace_address_hint",
     ),
@@ -864,7 +864,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "NAME.2",
         "the session of a key goes on when its name is another's",
-        "server/wiring/trust.py",
+        "server/wiring/server.py",
         ("                self._parts.agents.close_displaced(effect.name, effect.key_hash)", "                pass"),
         by="tests/attack/test_enrolment.py test_name_takeover_ends_the_old_keys_connection_and_writes",
     ),

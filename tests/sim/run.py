@@ -28,7 +28,7 @@ from rostra.runtime.observability import log as logging
 from rostra.server.node import server_pool as peers
 from rostra.server.raft import log as raft_log
 from rostra.server.raft import proposals, pysyncobj_adapter, replication, snapshotting
-from rostra.server.raft.persistence import journal_writer, snapshots, storage
+from rostra.server.raft.persistence import journal, snapshots, storage
 from rostra.wire.transport import scheduler
 from tests.sim.cluster import (
     CONVERGED_WITHIN_S,
@@ -296,7 +296,7 @@ def virtual(world: World, *more: tuple[Any, str, Any]) -> Iterator[None]:
         (snapshotting, "ASK_AGAIN_S", 0.5),
         (snapshots, "BLOCK_BYTES", 512),
         (snapshots, "SYNC_BYTES", 2048),
-        (journal_writer, "time", VirtualTime),
+        (journal, "time", VirtualTime),
         (peers, "time", VirtualTime),
         (peers, "peer_key_hash", lambda end: end.other.key_hash),
         (logging, "_threshold", logging.LEVELS["debug"] if world.trace is not None else 1000),

@@ -94,8 +94,8 @@ COMPOSITION = {
 #: Libraries, and the parts that may import them; any other may be imported anywhere outside of the pure parts. One
 #: module makes loggers, and the rest asks it. The proxy has a small one of its own, which needs neither library.
 LIBRARIES = {
-    "aiohttp": ("agent.front", "agent.telemetry.outbox", "runtime.clients.http_client", "server.migration.transport"),
-    "yarl": ("agent.front", "runtime.clients.http_client", "server.migration.transport"),
+    "aiohttp": ("agent.front", "agent.telemetry.outbox", "runtime.clients.http_client", "server.migration.service"),
+    "yarl": ("agent.front", "runtime.clients.http_client", "server.migration.service"),
     "dnslib": ("agent.front", "dns"),
     "azure": ("agent.cluster.clouds",),
     "boto3": ("agent.cluster.clouds",),

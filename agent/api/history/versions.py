@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator, Sequence
+from base64 import b64encode
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
+from os.path import commonprefix
 
 from msgspec.structs import astuple, replace
 
-from rostra.agent.api.history import trees
-from rostra.agent.api.history.objects import add_actors, read_history, read_reach
+from rostra.agent.api.history.objects import add_actors, listed_version, read_history, read_reach
 from rostra.agent.api.history.rollback import check_jwt, roll_back
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
@@ -22,10 +23,11 @@ from rostra.agent.http.routing import Handler, Request, Response, Route, json_re
 from rostra.agent.http.time_range import time_ms
 from rostra.mesh.entries import INTENTIONS, kind_named
 from rostra.mesh.fields import Json
-from rostra.runtime.concurrency.slices import each_in_slices
+from rostra.runtime.concurrency.slices import each_in_slices, sorted_in_slices
 from rostra.server.state.engine.rows import KVRow, read_row
 from rostra.server.state.history.commands import PurgeVersions
-from rostra.server.state.history.points import Point
+from rostra.server.state.history.points import Point, check_gaps, check_reach, not_recorded
+from rostra.server.state.history.queries import ChangesRow, KeyAtRow, TreeAt, TreeChanges
 from rostra.server.state.history.rollback import RollbackKey, RollbackTree
 from rostra.server.state.history.selection import Selection
 from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, SECRET_ENTRY
@@ -47,6 +49,8 @@ NUMBER = re.compile("[0-9]{1,18}")
 _CLOCK_SKEW_MS = 60_000
 #: The time limit of a preview or an undo, which a server interleaves with its other work.
 TIMEOUT_S = 60.0
+#: The number of a tree's newest writes that are listed.
+LISTED_MAX = 1000
 
 
 async def read(request: Request, agent: Agent) -> Response:
@@ -55,12 +59,12 @@ async def read(request: Request, agent: Agent) -> Response:
     if request.query.has("at"):
         point = _point(request, "at")
         if selection.is_tree:
-            return json_response(await trees.state_at(request, selection, point))
+            return json_response(await state_at(request, selection, point))
         history = await read_history(request, selection)
         shown = history.shown(history.at(point))
         return json_response([] if shown["Value"] is None else [{"Name": history.name, **shown}])
     if selection.is_tree:
-        items = await trees.listed(request, selection)
+        items = await listed(request, selection)
         _, _, index, at_ms = (await read_reach(request, selection)).scope
     else:
         history = await read_history(request, selection)
@@ -151,7 +155,7 @@ async def preview(request: Request, agent: Agent) -> Response:
     selection = _selection(request, agent)
     point = _point(request, "to")
     fixed = {"To": format_time(point.at_ms) if point.at_ms else str(point.at_index)}  # a duration would move on
-    changes = await (trees.preview if selection.is_tree else _preview_object)(request, selection, point)
+    changes = await (_preview_tree if selection.is_tree else _preview_object)(request, selection, point)
     checked = await _check_rollback(request, agent, point, read_options(request, agent).mode)
     if selection.source and any(change["To"] for change in changes["Changes"]):
         try:
@@ -279,3 +283,63 @@ ROUTES = tuple(
         ("PUT", "rollback", rollback, "to cas"),
     )
 )
+
+
+# Reads the history of all keys with a prefix.
+
+
+async def listed(request: Request, selection: Selection) -> list[Json]:
+    """Return one item per write, newest first. It has the number of changed keys, and their common prefix."""
+    writes: dict[int, tuple[str, str, int, str, int]] = {}
+    async for key, row in await request.reads.rows(TreeChanges(selection.name)):
+        for index, at_ms, action in read_row(ChangesRow, row).changes:
+            first, _, _, others, count = writes.get(index) or (key, key, at_ms, action, 0)
+            writes[index] = (first, key, at_ms, action if action == others else "changed", count + 1)
+    items = []
+    indexes = await sorted_in_slices(writes)
+    async for index in each_in_slices(reversed(indexes[-LISTED_MAX:])):
+        first, last, at_ms, action, count = writes[index]
+        shared = commonprefix([first, last])  # noqa: RUF071 (keys are not paths)
+        items.append(listed_version(shared, index, at_ms, action) | {"Keys": count})
+    return items
+
+
+async def state_at(request: Request, selection: Selection, point: Point) -> list[Json]:
+    """Return the keys at a point. With `?partial`, a key whose version is gone has an `Error` instead of a value."""
+    items: list[Json] = []
+    async for key, row in _rows_at(request, selection, point, is_preview=False):
+        if not row.problem:
+            items.append({"Name": key, "Value": b64encode(row.value or b"").decode(), "Flags": row.flags})
+        elif request.query.has("partial"):
+            items.append({"Name": key, "Error": row.problem})
+        else:
+            raise not_recorded(row.problem)
+    return items
+
+
+async def _preview_tree(request: Request, selection: Selection, point: Point) -> Json:
+    changes = []
+    last_change = 0
+    async for key, row in _rows_at(request, selection, point, is_preview=True):
+        if row.problem:
+            raise not_recorded(row.problem)
+        if row.value is None:
+            action = "delete"
+        elif row.exists_now:
+            action = "change"
+        else:
+            action = "create"
+        changes.append({"Name": key, "Action": action, "Locked": row.is_locked})
+        last_change = max(last_change, row.changed_index)
+    return {"CAS": last_change, "Changes": changes}
+
+
+async def _rows_at(
+    request: Request, selection: Selection, point: Point, *, is_preview: bool
+) -> AsyncIterator[tuple[str, KeyAtRow]]:
+    result = await request.reads.rows(TreeAt(selection.name, *point, is_preview))
+    reach = await read_reach(request, selection)
+    check_reach(selection.name, reach.scope, point)
+    check_gaps(reach.gaps, point)
+    async for key, fields in result:
+        yield key, read_row(KeyAtRow, fields)

@@ -579,7 +579,7 @@ class ServerLink(ServerRequests):
             postponed_s = await self._wait_for_next_ping(client, 0 if address.path else self.contact.fleet(), lost)
 
     async def _ping(self, client: RpcClient, address: ServerAddress) -> Any:
-        """Return the fields of `server/rpc/ping.py`. An older server omits the last one or two."""
+        """Return the fields of `server/rpc/dispatch.py`. An older server omits the last one or two."""
         if not self._is_patient_with(address):
             return await client.call("ping", True, True)
         timer = self._loop.call_later(CURRENT_S, self._suspect, address, "it does not respond")

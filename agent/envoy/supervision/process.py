@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any, Self
 
 from rostra.agent.envoy.admin import ADMIN_SOCKET, ask_admin
-from rostra.agent.envoy.supervision.replaced_listeners import reload_when_grown
 from rostra.agent.envoy.supervision.resets import Resetter
 from rostra.agent.envoy.supervision.restart_relay import Relay, give_to_envoy, shared_memory
 from rostra.agent.envoy.supervision.short_drain import UNREPORTED
@@ -41,6 +40,14 @@ LOOK_S = 0.25
 #: How often the connections of a draining process are counted.
 COUNT_S = 2.0
 _CONNECTIONS = r"^(server\.total_connections|listener\..*downstream_(pre_)?cx_active)$"
+POLL_S = 30.0
+#: The share of the memory limit by which Envoy may grow while it keeps replaced listeners.
+GROWTH_MAX = 0.25
+#: How many removed listeners Envoy may keep. Their stats slow down every request for stats.
+REMOVED_MAX = 512
+_REMOVED = "listener_manager.total_listeners_draining"
+_ALLOCATED = "server.memory_allocated"
+_GAUGES = r"^(server\.memory_allocated|listener_manager\.total_(listeners|filter_chains)_draining)$"
 
 log = _log.get("agent.proxies")
 
@@ -188,3 +195,26 @@ def _remove(directory: Path, prefix: str) -> None:
     with suppress(OSError):
         for path in directory.glob(f"{prefix}*"):
             path.unlink()
+
+
+# Hot restart an Envoy before its replaced listeners exhaust its memory limit.
+#
+# Envoy frees a replaced listener only at the end of the drain time, even if it has no connections. A new process has
+# none of them, and the previous one ends with its last connection.
+
+
+async def reload_when_grown(directory: Path, limit_bytes: Callable[[], int], reload: Callable[[], None]) -> None:
+    """Watch the serving process of the Envoy in `directory` until cancelled."""
+    baseline = 0
+    while True:
+        await asyncio.sleep(POLL_S)
+        with suppress(Timeout):
+            page = await ask_admin(directory, "stats", filter=_GAUGES, type="Gauges")
+            gauges = {name: int(value) for name, value in (line.split(": ") for line in page.decode().splitlines())}
+            allocated = gauges.pop(_ALLOCATED, 0)
+            if not (any(gauges.values()) and 0 < baseline <= allocated):
+                baseline = allocated
+            if gauges.get(_REMOVED, 0) > REMOVED_MAX or allocated - baseline > GROWTH_MAX * limit_bytes():
+                log.info("reloading Envoy to free its replaced listeners", envoy=directory.name, bytes=allocated)
+                baseline = allocated
+                reload()

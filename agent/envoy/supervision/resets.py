@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
@@ -19,8 +20,9 @@ from pathlib import Path
 from typing import Any
 
 from rostra.agent.envoy.admin import short_path
-from rostra.agent.envoy.supervision import dead_peers, sockets
+from rostra.agent.envoy.supervision import sockets
 from rostra.agent.xds.program import user_ids
+from rostra.connect_proxy.gateway import liveness
 from rostra.connect_proxy.gateway.liveness import CHECK_S
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.concurrency.tasks import Tasks
@@ -76,7 +78,7 @@ class Resetter:
             used_s = 0.0
             for child in self._children:
                 if not child.has_ended and not self.obstacle:
-                    used_s += await _THREADS.run(partial(dead_peers.sweep, child.pid))
+                    used_s += await _THREADS.run(partial(sweep, child.pid))
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError, ValueError, LookupError, TypeError):
@@ -129,3 +131,31 @@ def _socket_of(directory: Path) -> Path:
 
 def _ends_in(items: Iterable[Any]) -> set[sockets.Ends]:
     return {((local[0], local[1]), (remote[0], remote[1])) for local, remote in items}
+
+
+# Close Envoy's connections to hosts that have gone silent, by the rules of `connect_proxy/gateway/liveness.py`.
+#
+# Envoy's parent does this, because Envoy's settings cannot. TCP_USER_TIMEOUT also cuts a slow reader, and Envoy rejects
+# new socket options for an existing listener.
+
+
+def sweep(pid: int) -> float:
+    """Check each connection of the process `pid`, and return the CPU seconds used. Call this in a thread."""
+    started_s = time.thread_time()
+    with suppress(OSError):  # `resets.py` reports a lasting obstacle
+        for borrowed in sockets.borrow_all(pid):
+            if borrowed.proto == socket.IPPROTO_TCP:
+                with suppress(OSError):  # a listener, or closed meanwhile
+                    _check(borrowed)
+    return time.thread_time() - started_s
+
+
+def _check(sock: socket.socket) -> None:
+    if not sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
+        if sock.getpeername()[0] == sock.getsockname()[0]:
+            return
+        liveness.keep_alive(sock)
+    if liveness.is_dead(sock):
+        sockets.disconnect(sock)
+    elif liveness.has_zero_window(sock):  # connections to other sites have this timeout: see xds/upstreams/remote.py
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)

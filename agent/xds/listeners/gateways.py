@@ -13,10 +13,22 @@ from rostra.agent.xds import defaults, invalid_matches, proxy_protocol, shapes, 
 from rostra.agent.xds.authorization import jwt_reasons, jwt_rules, rbac
 from rostra.agent.xds.authorization.rules import ALL, all_of, any_of, denied_by, metadata, negated
 from rostra.agent.xds.filters import forwarded, jwt, limits
-from rostra.agent.xds.listeners import domains, https_redirect
+from rostra.agent.xds.listeners import domains
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.protections import protective
-from rostra.agent.xds.shapes import DENIED, LISTENERS, ORIGIN, ROUTES, SECRETS, UNSENT, Compiled, Origin, some
+from rostra.agent.xds.shapes import (
+    DENIED,
+    LISTENERS,
+    ORIGIN,
+    ROUTES,
+    SECRETS,
+    UNSENT,
+    Compiled,
+    Origin,
+    narrowed,
+    regex,
+    some,
+)
 from rostra.agent.xds.traffic import Inbound, Outbound
 from rostra.agent.xds.upstreams import routes
 from rostra.agent.xds.upstreams.routes import Leg, Step
@@ -35,6 +47,18 @@ _NO_TOKEN = "no valid token"  # noqa: S105 - the name of a rule
 _WRONG_CLAIMS = "wrong claims"
 #: The namespace of the route metadata that has a key for each JWT requirement of the route.
 _REQUIRES = "rostra.jwt"
+#: Only a trusted hop can send this header, so a load balancer that terminates TLS causes no redirect loop.
+_IS_HTTPS = {"name": "x-forwarded-proto", "string_match": {"exact": "https", "ignore_case": True}}
+#: The token is base64url (RFC 8555, 8.3). A mere prefix would also exempt paths such as `…/..%2Fadmin`.
+_IS_ACME = {"name": ":path", "string_match": regex(r"/\.well-known/acme-challenge/[\w-]+")}
+_LACKS_PORT = {"name": ":authority", "string_match": regex(r"[^:]*|\[.*\]")}
+#: Unlike 301, status 308 makes a client repeat the method and the body.
+_ACTION = {"https_redirect": True, "response_code": "PERMANENT_REDIRECT"}
+_ROUTE: Json = {
+    "name": "https_redirect",
+    "match": {"prefix": "/", "headers": [test | {"invert_match": True} for test in (_IS_HTTPS, _IS_ACME)]},
+    **protective(redirect=_ACTION),
+}
 
 # -- ingress-gateway --------------------------------------------------------------------------------------------------
 
@@ -421,10 +445,10 @@ def _of_requests(
     buffer = defaults.retry_buffer(own.config, defaults.GATEWAY_RETRY_BODY_KB)
     redirects = own.config.get(HTTPS_REDIRECTS, {})
     if https_port := redirects.get(str(listener["Port"])):
-        hosts = https_redirect.redirecting(hosts, https_port)
+        hosts = redirecting(hosts, https_port)
     elif redirects.keys() & {str(listener["Port"]), ANY_PORT}:
         compiled.problems.append(f"port {listener['Port']} refuses plain HTTP: correct {HTTPS_REDIRECTS}")
-        hosts = https_redirect.refusing(hosts)
+        hosts = refusing(hosts)
     table = some(
         virtual_hosts=[routes.guarded(host) | buffer | {"domains": [name]} for name, host in sorted(hosts.items())],
         ignore_port_in_host_matching=True,
@@ -510,3 +534,23 @@ def _discovered(sds: Json) -> list[Json]:
     service = {"envoy_grpc": {"cluster_name": sds.get("ClusterName")}}
     source = {"api_config_source": {"api_type": "GRPC", "grpc_services": [service]}}
     return [{"name": sds["CertResource"], "sds_config": source}] if "CertResource" in sds else []
+
+
+# Compile the routes with which a gateway's listener redirects HTTP to HTTPS.
+
+
+def redirecting(hosts: Mapping[str, Json], https_port: int) -> dict[str, Json]:
+    """Return virtual hosts that redirect requests for any domain before they try the routes of `hosts`."""
+    first = [narrowed(_ROUTE, _LACKS_PORT)] if https_port == 443 else []  # Envoy would write ":443"
+    first.append(_ROUTE | {"redirect": _ACTION | {"port_redirect": https_port}})
+    return _preceded(hosts, first)
+
+
+def refusing(hosts: Mapping[str, Json]) -> dict[str, Json]:
+    """Return virtual hosts that refuse the requests that a valid setting would redirect."""
+    return _preceded(hosts, [routes.refusal(_ROUTE["match"], 503, "invalid_https_redirect")])
+
+
+def _preceded(hosts: Mapping[str, Json], first: list[Json]) -> dict[str, Json]:
+    hosts = {"*": routes.host("*", ()), **hosts}
+    return {domain: host | {"routes": [*first, *host["routes"]]} for domain, host in hosts.items()}

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from rostra.agent.xds import defaults, shapes, spellings
 from rostra.agent.xds.authorization import rbac
 from rostra.agent.xds.chain_matchers import selecting
 from rostra.agent.xds.filters import application_probe
-from rostra.agent.xds.listeners import destinations, inbound
+from rostra.agent.xds.listeners import inbound
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.protections import of_hatch, protective
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Compiled, duration, extension
@@ -24,6 +25,7 @@ from rostra.wire.values.durations import MILLISECOND
 
 _ORIGINAL = [extension("filters.listener.original_dst.v3.OriginalDst")]
 _TLS_INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
+_PLAIN = {"transport_protocol": "raw_buffer"}
 
 
 def add_public(
@@ -153,9 +155,9 @@ def add_redirected(compiled: Compiled, at: Address, upstreams: tuple[Outbound, .
         cluster = compiled.add(CLUSTERS, "original-destination", settings)
         chains.append({"filters": [shapes.tcp_proxy(compiled.own.stat("upstream.original-destination"), cluster)]})
     dialed = {one.dialed: one for one in upstreams if one.dialed}
-    chains += list(destinations.chains(compiled, dialed, chains, lambda one: _to_upstream(added, one, config), config))
+    chains += list(_destination_chains(compiled, dialed, chains, lambda one: _to_upstream(added, one, config), config))
     compiled.listener(
-        "outbound_listener", at, chains, **destinations.inspectors(dialed, _ORIGINAL), traffic_direction="OUTBOUND"
+        "outbound_listener", at, chains, **_destination_inspectors(dialed, _ORIGINAL), traffic_direction="OUTBOUND"
     )
 
 
@@ -209,3 +211,80 @@ def _add_guarded(compiled: Compiled, hatch: Json, secured: Json, intentions: Jso
 def _balance(config: Json, direction: str) -> Json:
     exact = f"balance_{direction}_connections" in config and {"exact_balance": Json()}
     return {"traffic_direction": direction.upper(), "connection_balance_config": exact}
+
+
+# Compile the filter chains with which a transparent proxy recognizes calls to the addresses of a `Destination`.
+#
+# An IP address is matched directly. A host name is matched by the TLS server name, or for HTTP by the Host header.
+
+
+def _destination_chains(
+    compiled: Compiled,
+    dialed: Mapping[Address, Outbound],
+    others: list[Json],
+    filter_of: Callable[[Outbound], Json],
+    config: Json,
+) -> Iterator[Json]:
+    """Yield the chains for the destinations' ports. `others` are the chains for any port.
+
+    Once a property of a connection has matched, Envoy does not go back to chains without it. So each port repeats the
+    other chains.
+    """
+    passthrough = [one for one in others if "filter_chain_match" not in one]
+    for port in sorted({at.port for at in dialed}):
+        found = list(others)
+        by_host = {}
+        for host, upstream in ((at.host, one) for at, one in dialed.items() if at.port == port and at.host != "::1"):
+            if is_address(host):
+                match: Json = {"prefix_ranges": [{"address_prefix": host, "prefix_len": 128 if ":" in host else 32}]}
+                found.append({"filter_chain_match": match, "filters": [filter_of(upstream)]})
+            elif upstream.is_http:
+                by_host[host] = upstream
+            else:
+                found.append({"filter_chain_match": {"server_names": [host]}, "filters": [filter_of(upstream)]})
+        if by_host:
+            match = _PLAIN | {"application_protocols": ["http/1.0", "http/1.1", "h2c"]}
+            manager = _by_host_header(compiled, port, by_host, config, has_passthrough=bool(passthrough))
+            found.append({"filter_chain_match": match, "filters": [manager]})
+            found += [one | {"filter_chain_match": _PLAIN} for one in passthrough]
+        for one in found:
+            yield one | {"filter_chain_match": one.get("filter_chain_match", {}) | {"destination_port": port}}
+
+
+def _destination_inspectors(dialed: Mapping[Address, Outbound], first: list[Json]) -> Json:
+    """Return the listener's settings with the listener filters `first`, and those that read host names."""
+    added = []
+    for is_http, name in ((False, "tls_inspector.v3.TlsInspector"), (True, "http_inspector.v3.HttpInspector")):
+        ports = sorted({at.port for at, one in dialed.items() if one.is_http == is_http and not is_address(at.host)})
+        if rules := [{"destination_port_range": {"start": port, "end": port + 1}} for port in ports]:
+            enabled = {"or_match": {"rules": rules}} if len(rules) > 1 else rules[0]
+            added.append(extension(f"filters.listener.{name}") | {"filter_disabled": {"not_match": enabled}})
+    # A client that waits for the server to speak sends nothing to inspect.
+    patience = {"listener_filters_timeout": "1s", "continue_on_listener_filters_timeout": True} if added else {}
+    return {"listener_filters": [*first, *added], **patience}
+
+
+def _by_host_header(
+    compiled: Compiled, port: int, upstreams: Mapping[str, Outbound], config: Json, *, has_passthrough: bool
+) -> Json:
+    name = f"destinations/{port}"
+    scratch = Compiled(compiled.own)  # `add_upstream` adds the clusters, with their endpoints
+    hosts = [routes.host(host, routes.of_chain(scratch, one), [host]) for host, one in upstreams.items()]
+    hosts = [host | defaults.retry_buffer(config) for host in hosts]
+    if has_passthrough:
+        action = {"cluster": _add_passthrough(compiled), "timeout": "0s", "idle_timeout": "0s"}
+        hosts.append(routes.host("others", [{"match": {"prefix": "/"}, "route": action}]))
+    table = {"virtual_hosts": hosts, "ignore_port_in_host_matching": True, "response_headers_to_remove": [UNSENT]}
+    return shapes.http_proxy(
+        compiled.own.stat(f"upstream.destinations_{port}"),
+        compiled.add(ROUTES, name, table),
+        defaults.for_outbound(config, upstreams.values()),
+        allows_resets=compiled.own.allows_resets,
+        strip_trailing_host_dot=True,
+    )
+
+
+def _add_passthrough(compiled: Compiled) -> str:
+    settings: Json = {"type": "ORIGINAL_DST", "lb_policy": "CLUSTER_PROVIDED"} | defaults.unlimited()
+    settings |= defaults.application_pool("", {})
+    return compiled.add(CLUSTERS, "original-destination-http", settings)

@@ -6,15 +6,18 @@ from collections.abc import Iterator
 
 from rostra.agent.xds import defaults, shapes, tls
 from rostra.agent.xds.authorization import rbac
-from rostra.agent.xds.listeners import inbound, outside_urls
+from rostra.agent.xds.listeners import inbound
 from rostra.agent.xds.observability import flows
-from rostra.agent.xds.shapes import SECRETS, Compiled, some
+from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, ROUTES, SECRETS, Compiled, header, some
 from rostra.agent.xds.traffic import Inbound, Linked
 from rostra.agent.xds.upstreams import attempts, clusters, remote, routes
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
 from rostra.mesh.fields import Json
 from rostra.mesh.server_names import external_name
+from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import MILLISECOND
+
+_DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 def add_terminating(
@@ -84,6 +87,50 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
         stat = f"upstream.{target}.default.{datacenter}"
         filters = inbound.filters(compiled, linked.inbound, stat, to, plan.of_filter() if plan else None)
         if linked.inbound.protocol != "tcp":
-            outside_urls.rewrite(compiled, linked, to["cluster"], filters[-1]["typed_config"])
+            rewrite(compiled, linked, to["cluster"], filters[-1]["typed_config"])
         names = [sni, *(external_name(service, subset, peer, compiled.own.trust_domain) for peer in peers)]
         yield secured | {"filter_chain_match": {"server_names": [*map(str.lower, names)]}, "filters": filters}
+
+
+def rewrite(compiled: Compiled, linked: Linked, cluster: str, manager: Json) -> None:
+    """Give a server behind a terminating gateway its own scheme, host and port, in place of those that the caller used.
+
+    Adjust a subset's cluster, HTTP connection manager and routes, which have just been compiled.
+
+    A plain-text server whose Host is not rewritten keeps the caller's whole URL, like an application with a sidecar.
+    """
+    link = linked.link
+    is_tls = "CAFile" in link
+    scheme = "https" if is_tls else "http"
+    sni = link.get("SNI", "") if is_tls else ""
+    with_names = compiled.resources[CLUSTERS, cluster].get("load_assignment")
+    ports = set()
+    if with_names or sni:
+        ports = _set_hostnames(with_names or compiled.resources[ENDPOINTS, cluster], sni, _DEFAULT_PORTS[scheme])
+    rewrites_host = bool(with_names or sni) and "DisableAutoHostRewrite" not in link
+    if not (is_tls or rewrites_host):
+        return
+    added = [header("x-forwarded-proto", scheme)]
+    removed = ["x-forwarded-port"]
+    if rewrites_host:
+        removed += ["x-forwarded-host", "forwarded"]
+        if len(ports) == 1:  # Envoy sets headers before it chooses the instance
+            added.append(header("x-forwarded-port", str(*ports)))
+    table = compiled.resources[ROUTES, manager["rds"]["route_config_name"]]
+    table["request_headers_to_add"] = [*table.get("request_headers_to_add", ()), *added]
+    table["request_headers_to_remove"] = [*table.get("request_headers_to_remove", ()), *removed]
+    if is_tls and linked.inbound.protocol != "http":  # only HTTP/2 sends :scheme
+        manager["scheme_header_transformation"] = {"match_upstream": True}
+
+
+def _set_hostnames(assignment: Json, sni: str, default_port: int) -> set[int]:
+    """Set the Host header that `auto_host_rewrite` sends to each endpoint, and return the endpoints' ports."""
+    ports = set()
+    for endpoint in (one["endpoint"] for group in assignment["endpoints"] for one in group["lb_endpoints"]):
+        at = endpoint["address"]["socket_address"]
+        host = endpoint.get("hostname", at["address"])
+        host = sni if sni and is_address(host) else host
+        host = f"[{host}]" if ":" in host else host
+        endpoint["hostname"] = host if at["port_value"] == default_port else f"{host}:{at['port_value']}"
+        ports.add(at["port_value"])
+    return ports

@@ -116,7 +116,7 @@ def of_proxy_headers(own: Own) -> Json:
 
 
 def _of_unknown_keys(own: Own) -> Json:
-    """Return the access logger that `agent/flows/unknown_keys.py` reads."""
+    """Return the access logger that `agent/flows/collector.py` reads."""
     form = {"json_format": {"jwt": f"%DYNAMIC_METADATA({jwt_rules.NAMESPACE})%"}}
     file = typed("access_loggers.file.v3.FileAccessLog", path=own.unknown_keys_log, log_format=form)
     return {"name": "rostra.unknown_keys", "filter": jwt_reasons.may_need_other_keys(), "typed_config": file}

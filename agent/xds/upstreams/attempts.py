@@ -1,7 +1,7 @@
 """Divide the attempts and the time of a TCP connection (`connect_proxy/attempts.py`) among Envoy's two mechanisms.
 
 A TCP proxy can repeat an attempt, but cannot exclude the endpoint that has just failed. Within one attempt, Envoy can
-try the addresses of an endpoint in turn, so `alternatives.py` lists other instances there. Only a repeated attempt can
+try the addresses of an endpoint in turn, so `clusters.py` lists other instances there. Only a repeated attempt can
 reach another cluster, and only the failure of a whole list counts towards an ejection.
 
 The number of attempts is part of the listener, and changing it drains connections. So a plan never depends on

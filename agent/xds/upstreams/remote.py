@@ -17,14 +17,14 @@ from rostra.wire.values.durations import SECOND
 NUM_RETRIES = 8
 #: The minimum retry concurrency, for the requests that waited for a site that has vanished.
 RETRIES_MIN = 1024
-#: Closes an idle connection to a silent host after 25 s. `envoy/supervision/dead_peers.py` closes a busy one.
+#: Closes an idle connection to a silent host after 25 s. `envoy/supervision/resets.py` closes a busy one.
 KEEPALIVE: Json = {
     "upstream_connection_options": {
         "tcp_keepalive": {"keepalive_time": 10, "keepalive_interval": 5, "keepalive_probes": 3}
     }
 }
 #: TCP_USER_TIMEOUT also ends a connection whose receiver reads nothing for that long, unless
-#: `envoy/supervision/dead_peers.py` clears it first. It therefore cannot be much shorter.
+#: `envoy/supervision/resets.py` clears it first. It therefore cannot be much shorter.
 _UNACKNOWLEDGED_MS = {True: 30_000, False: 10_000}
 
 

@@ -7,19 +7,21 @@ which of the two it makes, so `peering:write` can never admit a federated datace
 from __future__ import annotations
 
 import asyncio
+import base64
+import json
 import re
 import uuid
 from collections.abc import Callable, Iterator
 from itertools import islice
+from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.slices import SLICE_ROWS, each_in_slices, next_slice
 from rostra.runtime.observability.log import get
-from rostra.runtime.tls.link_token import token_ca
+from rostra.runtime.tls.link_token import CHARS_MAX, PREFIX, LinkToken, parse_link_token, token_ca
 from rostra.server.federation.admission.link_request import LinkReply, LinkRequest
 from rostra.server.federation.admission.linking import Linking, UnknownToken
-from rostra.server.federation.admission.peering_token import PEERING_ID, PeeringToken, parse_peering_token
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.link.site_card import card_for_peer
 from rostra.server.node.server_node import ServerNode
@@ -54,6 +56,7 @@ from rostra.wire.methods.peering import (
     PeeringTokenRequest,
     StreamStatus,
 )
+from rostra.wire.values.address import host_port
 
 log = get("link")
 
@@ -64,6 +67,8 @@ META_VALUE_MAX = 512
 #: A link token names the only datacenter that may use it. A peering token is for whoever has it.
 _ANYONE = "*"
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+PEERING_ID = re.compile(r"[0-9a-f-]{36}")
+_INVALID = "failed to decode the peering token"
 
 
 def _may_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
@@ -210,3 +215,43 @@ def _meta(meta: object) -> dict[str, str]:
                 f" {META_VALUE_MAX}"
             )
     return dict(sorted(meta.items()))
+
+
+# The peering token: a link token and the ID of its peering, as base64 of JSON.
+#
+# Some tools decode Consul's tokens to show where they lead, so the fields `PeerID`, `ServerAddresses` and `Remote` have
+# Consul's names. Consul itself cannot use the token.
+
+
+class PeeringToken(NamedTuple):
+    link: LinkToken
+    peering_id: str  # at the cluster that generated the token
+
+    def encode(self) -> str:
+        fields = {
+            "PeerID": self.peering_id,
+            "ServerAddresses": [host_port(*address) for address in self.link.addresses],
+            "Remote": {"Datacenter": self.link.issuer},
+            "Link": self.link.encode(),
+        }
+        return base64.b64encode(json.dumps(fields).encode()).decode()
+
+
+def parse_peering_token(text: str) -> PeeringToken:
+    """Parse a peering token. Raises BadRequest, whose message never quotes the secret `text`."""
+    text = "".join(text.split())  # a terminal may have broken the line
+    if text.startswith(PREFIX):
+        raise BadRequest("this is a link token, which federates two datacenters: use it with `rostra link establish`")
+    try:
+        fields = json.loads(base64.b64decode(text, validate=True)) if len(text) <= 2 * CHARS_MAX else None
+    except (ValueError, RecursionError):
+        fields = None
+    match fields:
+        case {"Link": str(link), "PeerID": str(peering_id)} if PEERING_ID.fullmatch(peering_id):
+            try:
+                return PeeringToken(parse_link_token(link), peering_id)
+            except BadRequest as e:
+                raise BadRequest(f"{_INVALID}: {e.message}") from None
+        case {"EstablishmentSecret": _}:
+            raise BadRequest(f"{_INVALID}: it comes from Consul, and Rostra can peer only with Rostra")
+    raise BadRequest(f"{_INVALID}: copy the whole output of `rostra peering generate-token`")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
@@ -12,13 +12,14 @@ from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.federation.link.channel import VIOLATIONS, Channel, Verb
-from rostra.server.federation.link.conflict import primary_conflict
 from rostra.server.federation.link.link_client import OPEN_MAX
 from rostra.server.federation.link.site_card import card_of_peer, level_problem, link_fields
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.state_age import StateAge
 from rostra.server.raft.configuration import MEMBERS_MAX
+from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.federation.link import ACCEPTED, LinkRow
+from rostra.server.state.federation.primary import PrimaryRow
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Conflict, Denied, Internal, NoLeader, TooLarge
 from rostra.wire.methods.link_view import LinkView
@@ -272,3 +273,54 @@ class LiveLink:
 
     def removed_remotely(self, ending: str) -> None:
         self._hooks.removed_remotely(self.name, ending)
+
+
+# Detects that this site and a linked one disagree on which of them is the primary.
+#
+# Both sites run the same test on the same two announcements, so both refuse the other and both report it. A site that
+# lies in its announcement can only stop its own link.
+
+
+class _Claim(NamedTuple):
+    """A site, and the primary that it recognizes."""
+
+    site: str
+    primary: str
+    federation_id: str
+    epoch: int
+
+    @property
+    def is_primary(self) -> bool:
+        return self.primary == self.site
+
+
+def primary_conflict(tables: Lookups, link: LinkRow) -> str:
+    """Return why this site and the other end of `link` must refuse each other, and what to do, or "" if they agree."""
+    cluster = tables.cluster.get("")
+    if cluster is None or link.is_peer:
+        return ""
+    own = tables.primary.get("") or PrimaryRow("")
+    here = _Claim(cluster.datacenter, own.datacenter, own.federation_id, own.epoch)
+    there = _Claim(link.name, link.primary, link.federation_id, link.epoch)
+    here, there = _as_founder(here, cluster.cluster_id, there), _as_founder(there, link.cluster_id, here)
+    older, newer = sorted((here, there), key=lambda claim: (claim.epoch, claim.site))
+    is_shared = bool(here.federation_id) and here.federation_id == there.federation_id
+    if is_shared and older.is_primary and newer.epoch > older.epoch and newer.primary != older.site:
+        return (
+            f"two primaries: {newer.primary} was promoted (epoch {newer.epoch}), but {older.site} still acts as the"
+            f" primary (epoch {older.epoch}); run `rostra link follow {newer.primary}` in {older.site}"
+        )
+    if here.is_primary and there.is_primary:
+        first, second = sorted((here.site, there.site))
+        return (
+            f"two primaries: {first} and {second} both act as the primary; run `rostra link follow {first}` in"
+            f" {second}, or `rostra link follow {second}` in {first}"
+        )
+    return ""
+
+
+def _as_founder(claim: _Claim, cluster_id: str, other: _Claim) -> _Claim:
+    """Treat a site that announces no primary as one if the other site's federation began with its data."""
+    if not claim.primary and cluster_id and other.federation_id == cluster_id:
+        return claim._replace(primary=claim.site, federation_id=cluster_id)
+    return claim

@@ -11,7 +11,7 @@ from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability.log import get
 from rostra.server.federation.link.connections import LinkConnections
-from rostra.server.federation.primary.survey import ASK_S, Survey
+from rostra.server.federation.replication.other_copy import OtherCopy
 from rostra.server.federation.replication.parts import Replication
 from rostra.server.federation.replication.protocol import SILENCE_S, Buckets, copy_rows
 from rostra.server.federation.replication.writes import COPY_WAIT_S
@@ -22,12 +22,13 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, index_in
 from rostra.server.rpc.method import handle, method_table, operator_and_acl_write, text_in
 from rostra.server.state.engine.effects import Effects, HandoverChanged, may_include
-from rostra.server.state.federation.lineage import as_writer
+from rostra.server.state.federation.lineage import LINEAGE_LEVEL, Span, as_writer, discarded
 from rostra.server.state.federation.link import REPLICATION, TERMINATED
-from rostra.server.state.federation.primary import PrimaryRow
+from rostra.server.state.federation.primary import PrimaryRow, other_members
 from rostra.server.state.federation.promotion import ChangePrimary, HandOver, ResumeWrites, SuspendWrites
 from rostra.server.state.federation.replication import ConfirmCopy
 from rostra.wire.caller import ANONYMOUS, Caller
+from rostra.wire.conventions.site_changes import SiteChanges
 from rostra.wire.errors import Conflict, Denied, RostraError, Timeout
 from rostra.wire.methods import NoArguments
 from rostra.wire.methods.primary import (
@@ -50,6 +51,9 @@ CATCH_UP_S = 8.0
 #: How long its primary suspends writes after each request.
 SUSPEND_S = 4.0
 POLL_S = 0.02
+#: How long a promotion waits for another site's response, and for the comparison with its data.
+ASK_S = 3.0
+COMPARE_S = 30.0
 
 
 class Promotions:
@@ -282,3 +286,69 @@ class Promotions:
         if status["problem"]:
             return not status.get("is_ahead")
         return status["lag_s"] < SILENCE_S or await self._catch_up()
+
+
+class Survey:
+    """Finds out what a promotion without a handover would do to the other sites of the federation.
+
+    The effects of one promotion. The attributes are empty until `ask` has returned.
+    """
+
+    def __init__(self, node: ServerNode, outbound: Outbound, replication: Replication, caller: Caller) -> None:
+        self._node = node
+        self._outbound = outbound
+        self._replication = replication
+        self._caller = caller
+        self.warnings: list[str] = []
+        self.changes: list[SiteChanges] = []
+        #: The secondaries that have lost their primary too.
+        self.switching: list[str] = []
+        #: The states of those secondaries that `changes` describes. A forced promotion may replace them.
+        self.discarded: list[Span] = []
+
+    async def ask(self, here: Position) -> None:
+        """Ask the previous primary and the other secondaries. `here` is this site's position."""
+        names = [name for name in other_members(self._node.tables) if name != here["primary"]]
+        asking = asyncio.gather(*(self._ask_secondary(name, here) for name in names))
+        self.warnings, primary = await asyncio.gather(asking, self._compare(here["primary"]))
+        if primary is not None and primary.differences:
+            self.changes.append(await primary.changes_there(waits=True))
+
+    async def _ask_secondary(self, name: str, here: Position) -> str:
+        """Record the effect on one secondary, and return the sentence that describes it."""
+        follow = f"run `rostra link follow {self._node.datacenter}` there"
+        try:
+            async with asyncio.timeout(ASK_S):
+                there = await self._outbound.call(name, PRIMARY_POSITION, {}, self._caller)
+                stays = there["stays"] if "stays" in there else await self._is_replicating(name)
+            if index_in(there["epoch"]) > here["epoch"]:
+                return f"{name} already recognizes a newer primary; see `rostra link status {name}`"
+            is_later = there["primary"] == here["primary"] and index_in(there["index"]) > here["index"]
+            is_newer = is_later and there["digest"] != here["digest"]
+        except (RostraError, TimeoutError, LookupError, TypeError):
+            return f"{name} could not be asked whether it has newer data; see `rostra link status` there afterwards"
+        if stays:
+            return f"{name} stays with {here['primary']}, which it can still reach; to move it, {follow}"
+        if (other := await self._compare(name)) is not None:
+            is_newer = other.has_newer_changes
+            if is_newer:
+                self.changes.append(await other.changes_there(waits=False))
+            position = other.batch.lineage.position
+            if position is not None and not other.own.lineage.supersedes(other.batch.lineage, name):
+                self.discarded.append(discarded(position, name))
+        self.switching.append(name)
+        if is_newer:
+            return f"{name} has newer data, and switches to this datacenter; to keep that data, promote {name} instead"
+        return f"{name} switches to this datacenter"
+
+    async def _is_replicating(self, name: str) -> bool:
+        """Ask a site below feature level 6, which would switch even if its primary works."""
+        status = await self._outbound.call(name, REPLICATION_STATUS, {}, self._caller)
+        return status["is_running"] is True
+
+    async def _compare(self, name: str) -> OtherCopy | None:
+        if self._node.level.in_force >= LINEAGE_LEVEL:
+            with suppress(RostraError, TimeoutError):
+                async with asyncio.timeout(COMPARE_S):
+                    return await self._replication.compare(name, any_role=True)
+        return None

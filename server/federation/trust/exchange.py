@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from msgspec import Struct, field
@@ -18,13 +19,14 @@ from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.ca.node_certificates import bound_member
 from rostra.server.ca.rotation import ROOTS_MAX
 from rostra.server.federation.link.connections import LinkConnections
-from rostra.server.federation.trust.confirmation import confirmed
 from rostra.server.federation.trust.trust_card import KEY, Bundle, bundle_in, confirmation_in, index_in, own_trust_card
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, handle, method_table
 from rostra.server.state.engine.effects import Effects, LinkChanged, may_include
+from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.federation.link import ACCEPTED, LINKS_MAX, LinkRow
+from rostra.server.state.federation.outdated_nodes import is_outdated
 from rostra.server.state.federation.site_trust import (
     INTERMEDIATES_LEVEL,
     NodeSiteRootsRow,
@@ -32,6 +34,7 @@ from rostra.server.state.federation.site_trust import (
     SetSiteReport,
     SetSiteTrust,
     SiteReportRow,
+    SiteTrustRow,
     fingerprint_of,
     owner_of,
 )
@@ -55,6 +58,7 @@ BUNDLE_EVERY_S = 30.0
 REPORTS_BURST = 30
 REPORT_EVERY_S = 5.0
 _EFFECTS = frozenset({LinkChanged})
+_NAMED_MAX = 3
 
 
 class _Site(Struct):
@@ -215,3 +219,33 @@ def _taken(site: str, trust_domain: str, owner: str) -> str:
         " Consul federation. Set up one of the two as a new cluster without `connect.ca_config.cluster_id`, and restore"
         " its data with `rostra snapshot restore -keep=ca`"
     )
+
+
+def confirmed(
+    trust: SiteTrustRow, members: Iterable[MemberRow], reports: Mapping[str, NodeSiteRootsRow]
+) -> tuple[tuple[str, ...], str, str]:
+    """Finds the roots of a linked site that all proxies of this site trust, for which that site's rotation waits.
+
+    Return the fingerprints of the roots that all nodes trust, and two texts about the nodes that lack any.
+
+    The first text is for the other site, and names no node if that site is a peer. The second is for this one.
+    """
+    roots = set(map(fingerprint_of, trust.roots))
+    trusted = set(roots)
+    behind = []
+    for member in members:
+        report = reports.get(member.name) or NodeSiteRootsRow(member.name)
+        if member.status == "left" or is_outdated(member) or roots.issubset(report.trusts):
+            continue
+        trusted.intersection_update(report.trusts)
+        if member.status != "alive":
+            behind.append(f"{member.name} cannot be reached")
+        else:
+            behind.append(f"{member.name}: {report.behind or 'its agent'} has not confirmed the root")
+    if not behind:
+        return tuple(sorted(trusted)), "", ""
+    named = "; ".join(sorted(behind)[:_NAMED_MAX])
+    if len(behind) > _NAMED_MAX:
+        named += f"; and {len(behind) - _NAMED_MAX} more"
+    unnamed = "some of its nodes have not confirmed the root; `rostra connect ca status` there names them"
+    return tuple(sorted(trusted)), unnamed if trust.is_peer else named, named

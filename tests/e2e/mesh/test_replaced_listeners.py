@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 
 from rostra.agent.envoy.admin import ask_admin
-from rostra.agent.envoy.supervision import replaced_listeners
+from rostra.agent.envoy.supervision import process
 from tests.support.mesh_entries import entry
 from tests.support.traffic import ONE_THREAD, App, needs_envoy, serve, write
 from tests.support.waiting import eventually
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 @pytest.mark.long
 async def test_envoy_is_reloaded_when_replaced_listeners_pile_up(processes, monkeypatch):
-    monkeypatch.setattr(replaced_listeners, "POLL_S", 0.05)
+    monkeypatch.setattr(process, "POLL_S", 0.05)
     agent = processes.server("s1", ONE_THREAD)
     reloaded = asyncio.Event()
     limits = count(1000)
@@ -32,7 +32,7 @@ async def test_envoy_is_reloaded_when_replaced_listeners_pile_up(processes, monk
         edit()
         serve(agent, "api", app)
         directory = agent.data_dir / "envoy" / "shared"
-        watching = asyncio.create_task(replaced_listeners.reload_when_grown(directory, lambda: 8 << 20, reloaded.set))
+        watching = asyncio.create_task(process.reload_when_grown(directory, lambda: 8 << 20, reloaded.set))
         try:
             await eventually(is_reloaded_after_edit, 20)
         finally:

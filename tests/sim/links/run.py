@@ -33,7 +33,7 @@ from rostra.server.backup import rebuild
 from rostra.server.federation.imports import export_feed, importer
 from rostra.server.federation.link import channel, handshake, own_site, site_card
 from rostra.server.federation.primary import promotion
-from rostra.server.federation.replication import feed, plan, protocol, secondary
+from rostra.server.federation.replication import plan, protocol, secondary, source
 from rostra.server.methods import restore
 from rostra.server.node import watches
 from tests.sim.links.procedures import Procedures
@@ -124,7 +124,7 @@ def _patches(world: World) -> list[tuple[Any, str, Any]]:
         (restore, "uuid", SimpleNamespace(uuid4=lambda: f"upload {next(numbers)}")),
         (rebuild, "time", SimpleNamespace(time=lambda: EPOCH_S + world.now)),
         (rebuild, "_EPOCH_MS", int(1000 * EPOCH_S) - 10**9),
-        (feed.Feed, "__hash__", by_age),
+        (source.Feed, "__hash__", by_age),
         (export_feed._Listener, "__hash__", by_age),
         (watches.SharedWatch, "__hash__", by_age),
         # Scale the limit down, so that a small run has batches of several transactions.

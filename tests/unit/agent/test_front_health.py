@@ -7,9 +7,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from rostra.agent.front import liveness, services
+from rostra.agent.front import services
 from rostra.agent.front.attachment import Attachment
 from rostra.agent.front.consul import ConsulAgent, tls_context
+from rostra.agent.front.host import FAILED_PROBES_MAX, Liveness
 from rostra.agent.registration.local import LocalAgent
 from tests.support.ports import kept_port
 
@@ -64,12 +65,12 @@ async def test_host_token_registers_only_what_consuls_catalog_has_accepted(host)
 
 
 async def test_only_a_stopped_agent_drains_the_host(host):
-    probes = liveness.Liveness(host.local, host.consul, host.followed.copy)
+    probes = Liveness(host.local, host.consul, host.followed.copy)
     running = host.consul.address
     host.responses.clear()
     for address in (running, f"http://127.0.0.1:{kept_port()}", running):
         attachment = Attachment(address)
         host.consul.configure(attachment, tls_context(attachment))
-        for _ in range(liveness.FAILED_PROBES_MAX + 1):
+        for _ in range(FAILED_PROBES_MAX + 1):
             await probes.probe()
         assert [check.row.status for check in host.local.checks_of("")] == ([] if address == running else ["critical"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rostra.agent.proxycfg.locality import Located, by_priority
+from rostra.agent.proxycfg.envoy_endpoints import Located, by_priority
 from rostra.agent.proxycfg.subsets import Subset
 from rostra.connect_proxy.snapshot import Endpoint
 from rostra.server.state.engine.rows import NodeRow, ServiceRow

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from rostra.agent.telemetry.log_files import write_lines
 from rostra.agent.telemetry.outbox import Refused
+from rostra.agent.telemetry.proxies import write_lines
 
 
 def test_full_file_is_rotated_and_the_oldest_removed(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from rostra.server.ca import issue
 from rostra.server.federation.imports.protocol import ROW_BYTES_MAX, Quota
 from rostra.server.federation.imports.receiver import Batch, Receiver
 from rostra.server.federation.imports.validation import validated
-from rostra.server.federation.trust.confirmation import confirmed
+from rostra.server.federation.trust.exchange import confirmed
 from rostra.server.federation.trust.trust_card import bundle_in, confirmation_in
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.engine.rows import MemberRow

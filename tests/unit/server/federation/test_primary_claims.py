@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.server.federation.link.conflict import primary_conflict
+from rostra.server.federation.link.live_link import primary_conflict
 from rostra.server.federation.primary.overrides import offers_in
 from rostra.server.federation.primary.succession import CARD_KEY, is_proven, proofs, successor
 from rostra.server.state.access.acl import HashKeyRow

@@ -12,8 +12,7 @@ from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import conditions
 from rostra.runtime.storage.damaged_files import UnusableData
 from rostra.server.members import divergence
-from rostra.server.members.build import build_id, source_hash
-from rostra.server.members.divergence import DivergenceMonitor
+from rostra.server.members.divergence import DivergenceMonitor, build_id, source_hash
 from rostra.server.raft.configuration import REPLICA, VOTER, Member
 from rostra.wire.errors import Denied
 from rostra.wire.methods.raft import CHECKSUMS_LEVEL, COMPARE_CHECKSUMS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.server.raft.lag import SAMPLES_MAX, LagClock
+from rostra.server.raft.replication import SAMPLES_MAX, LagClock
 
 SECOND = 1_000_000_000
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rostra.server.rpc.ping import Pings
+from rostra.server.rpc.dispatch import Pings
 
 
 @pytest.fixture

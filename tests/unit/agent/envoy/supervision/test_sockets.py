@@ -14,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from rostra.agent.envoy.supervision import dead_peers, resets, sockets
+from rostra.agent.envoy.supervision import resets, sockets
 from rostra.agent.envoy.supervision.sockets import Selection
 from tests.support.processes import eventually
 
@@ -38,7 +38,7 @@ def test_sweep_clears_the_user_timeout_only_once_the_peer_stops_reading() -> Non
         sender.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 30_000)
 
         def timeout_after_sweep_ms() -> int:
-            dead_peers.sweep(pid)
+            resets.sweep(pid)
             return sender.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
 
         with holding(sender) as pid:
