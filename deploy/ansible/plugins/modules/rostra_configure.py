@@ -84,9 +84,9 @@ from ansible_collections.rostra.rostra.plugins.module_utils.host_files import Ac
 UNITS = Path("/etc/systemd/system")
 
 
-def run(module: AnsibleModule, *command: str, stdin: str | None = None) -> tuple[int, str]:
+def run(module: AnsibleModule, *command: str) -> tuple[int, str]:
     """Return the exit status, and all output."""
-    status, output, errors = module.run_command(list(command), data=stdin, expand_user_and_vars=False)
+    status, output, errors = module.run_command(list(command), expand_user_and_vars=False)
     return status, (output + errors).strip()
 
 
@@ -108,12 +108,13 @@ def level_to_hold(module: AnsibleModule) -> int:
 
 
 def unsupported_switches(module: AnsibleModule) -> list[str]:
-    validate = (module.params["installation"]["program"], "validate", "-config-format=json", "/dev/stdin")
-    return [
-        key
-        for key, block in NEW_HOST_SWITCHES.items()
-        if block in run(module, *validate, stdin=json.dumps({block: {key: True}}))[1]
-    ]
+    file = Path(module.tmpdir, "switch.json")  # a version that cannot start would break a pipe, and hide its own error
+    unsupported = []
+    for key, block in NEW_HOST_SWITCHES.items():
+        file.write_text(json.dumps({block: {key: True}}))
+        if block in run(module, module.params["installation"]["program"], "validate", str(file))[1]:
+            unsupported.append(key)
+    return unsupported
 
 
 @cache
