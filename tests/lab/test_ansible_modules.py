@@ -290,5 +290,5 @@ def test_the_catalog_is_an_inventory_with_groups_of_services_datacenters_and_met
     for group in ("service_my_web", "datacenter_dc1", "meta_rack_r1", "first", "in_r1"):
         assert found[group]["hosts"] == ["host-1"], (group, done.stdout)
     about = found["_meta"]["hostvars"]["host-1"]
-    assert about["ansible_port"] == 2222
+    assert int(about["ansible_port"]) == 2222  # text before ansible-core 2.19
     assert agent.host in json.dumps(about["ansible_host"])
