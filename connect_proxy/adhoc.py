@@ -12,9 +12,11 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import quote
+
+from msgspec.structs import replace
 
 from rostra.acl.host_deny import HostDeny
 from rostra.connect_proxy.host_denies import with_host_denies

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from rostra.acl.host_deny import HostDeny, overruled
 from rostra.acl.intention import precedence

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from rostra.acl import intention
 from rostra.acl.identity import BadIdentity, ServiceIdentity, is_of_datacenter, parse

@@ -12,7 +12,6 @@ must not block. The names that the proxy dials are followed by `host_names.py`.
 from __future__ import annotations
 
 import copy
-import dataclasses
 import json
 import os
 import socket
@@ -23,6 +22,8 @@ from contextlib import suppress
 from queue import Empty
 from typing import Any, Final
 from urllib.parse import quote, urlencode, urlsplit
+
+from msgspec.structs import replace
 
 from rostra.acl.host_deny import HostDeny
 from rostra.connect_proxy.host_denies import with_host_denies
@@ -465,22 +466,22 @@ def with_addresses(
         return known[host]
 
     def replaced(address: Address | None) -> Address | None:
-        return dataclasses.replace(address, host=address_of(address.host)) if address else None
+        return replace(address, host=address_of(address.host)) if address else None
 
     def allowed(endpoints: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
         return tuple(one for one in endpoints if may_dial(one.address))
 
     local = snapshot.local
-    return dataclasses.replace(
+    return replace(
         snapshot,
         public=replaced(snapshot.public),
         local=local if local and ((local.path and not snapshot.ports) or may_dial(local.host)) else None,
         upstreams=tuple(
-            dataclasses.replace(
+            replace(
                 upstream,
                 bind_address=address_of(upstream.bind_address),
                 endpoints=allowed(upstream.endpoints),
-                priorities=tuple(dataclasses.replace(p, endpoints=allowed(p.endpoints)) for p in upstream.priorities),
+                priorities=tuple(replace(p, endpoints=allowed(p.endpoints)) for p in upstream.priorities),
             )
             for upstream in snapshot.upstreams
         ),

@@ -13,16 +13,12 @@ from collections.abc import Iterator
 from rostra.acl.identity import PART_CHARS_MAX, URI_BYTES_MAX, BadIdentity, ServiceIdentity
 from rostra.agent.definitions.location import PORT_NAME_CHARS_MAX, check_named_ports, socket_path_problem
 from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR, uses_envoy
-from rostra.connect_proxy.snapshot import NAME, UPSTREAMS_MAX, Kind, SnapshotError, Text, Whole
+from rostra.connect_proxy.snapshot import NAME_CHARS_MAX, UPSTREAMS_MAX
 from rostra.mesh.proxy_config import config_of
 from rostra.server.state.engine.rows import ServiceRow
 from rostra.wire.errors import BadRequest
 from rostra.wire.values.address import host_port
 
-#: Service names and datacenters are also part of a certificate's identity, whose limit is lower.
-_IN_IDENTITY = Text(PART_CHARS_MAX, is_name=True)
-_PORT_NAME = Text(PORT_NAME_CHARS_MAX, is_name=True)
-_PORT = Whole(0, 65535)
 #: A placeholder with the length of every cluster's trust domain.
 _TRUST_DOMAIN = "00000000-0000-0000-0000-000000000000.consul"
 
@@ -87,30 +83,30 @@ def _problems(row: ServiceRow, bind_address: str) -> Iterator[str]:
         yield from _check_own_name("Proxy.DestinationServiceName", proxy.get("destination_service_name"))
     else:
         yield from _check_own_name("Name", row.name)
-    yield from _check("ID", NAME, row.id)
-    yield from _check("Address", NAME, row.address)
-    yield from _check("Proxy.Config.bind_address", NAME, host)
-    yield from _check("Proxy.Config.bind_port", _PORT, port)
-    yield from _check("Proxy.LocalServiceAddress", NAME, proxy.get("local_service_address"))
-    yield from _check("Proxy.LocalServicePort", _PORT, proxy.get("local_service_port"))
+    yield from _check_name("ID", row.id)
+    yield from _check_name("Address", row.address)
+    yield from _check_name("Proxy.Config.bind_address", host)
+    yield from _check_port("Proxy.Config.bind_port", port)
+    yield from _check_name("Proxy.LocalServiceAddress", proxy.get("local_service_address"))
+    yield from _check_port("Proxy.LocalServicePort", proxy.get("local_service_port"))
     yield from _socket_problems(row)
     check_named_ports(proxy.get("local_service_ports", ()), "Proxy.LocalServicePorts")
     public = host or row.address or bind_address, port or row.port
     for n, upstream in enumerate(upstreams):
         where = f"Proxy.Upstreams[{n}]"
-        yield from _check(f"{where}.DestinationName", _IN_IDENTITY, upstream.get("destination_name"))
-        yield from _check(f"{where}.DestinationPort", _PORT_NAME, upstream.get("destination_port"))
-        yield from _check(f"{where}.Datacenter", _IN_IDENTITY, upstream.get("datacenter"))
-        yield from _check(f"{where}.DestinationPeer", _IN_IDENTITY, upstream.get("destination_peer"))
-        yield from _check(f"{where}.LocalBindAddress", NAME, upstream.get("local_bind_address"))
-        yield from _check(f"{where}.LocalBindPort", _PORT, upstream.get("local_bind_port"))
+        yield from _check_name(f"{where}.DestinationName", upstream.get("destination_name"), PART_CHARS_MAX)
+        yield from _check_name(f"{where}.DestinationPort", upstream.get("destination_port"), PORT_NAME_CHARS_MAX)
+        yield from _check_name(f"{where}.Datacenter", upstream.get("datacenter"), PART_CHARS_MAX)
+        yield from _check_name(f"{where}.DestinationPeer", upstream.get("destination_peer"), PART_CHARS_MAX)
+        yield from _check_name(f"{where}.LocalBindAddress", upstream.get("local_bind_address"))
+        yield from _check_port(f"{where}.LocalBindPort", upstream.get("local_bind_port"))
         if (upstream.get("local_bind_address") or "127.0.0.1", upstream.get("local_bind_port")) == public:
             yield f"{where} and the public listener both bind {host_port(*public)}: change one of the ports"
 
 
 def _check_own_name(field: str, name: str | None) -> Iterator[str]:
     """Yield the reasons why the name cannot be a path segment in the SPIFFE ID of the proxy's certificate."""
-    yield from _check(field, _IN_IDENTITY, name)
+    yield from _check_name(field, name, PART_CHARS_MAX)
     if not name:
         return
     if "/" in name:
@@ -123,12 +119,22 @@ def _check_own_name(field: str, name: str | None) -> Iterator[str]:
         yield f"{field} makes the proxy's percent-encoded SPIFFE ID too long; the limit is {URI_BYTES_MAX} bytes"
 
 
-def _check(field: str, kind: Kind, value: object) -> Iterator[str]:
-    """Yield an error if `value` exceeds the limit that the proxy's configuration snapshot has for this field. An empty
-    value selects the default, and is always valid.
-    """
-    try:
-        if value:
-            kind.check(value)
-    except SnapshotError as error:
-        yield f"{field} {error.problem}"
+def _check_name(field: str, name: object, chars_max: int = NAME_CHARS_MAX) -> Iterator[str]:
+    """Yield an error if a snapshot cannot hold the name. An empty value selects the default, and is always valid."""
+    if not name:
+        return
+    if type(name) is not str:
+        yield f"{field} must be of type str, not {type(name).__name__}"
+    elif len(name) > chars_max:
+        yield f"{field} has {len(name)} characters; the limit is {chars_max}"
+    elif not name.isprintable():
+        yield f"{field} holds unprintable characters"
+
+
+def _check_port(field: str, port: object) -> Iterator[str]:
+    if not port:
+        return
+    if type(port) is not int:
+        yield f"{field} must be of type int, not {type(port).__name__}"
+    elif not 0 <= port <= 65535:
+        yield f"{field} is {port}; it must be 0 to 65535"

@@ -10,10 +10,11 @@ import math
 import re
 from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import orjson
+from msgspec.structs import replace
 
 from rostra.acl import intention
 from rostra.acl.claims import PREFLIGHT_HEADERS

@@ -14,7 +14,7 @@ from contextlib import suppress
 from ipaddress import ip_network
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-import orjson
+import msgspec
 
 from rostra.acl.authorizer import DENIED
 from rostra.agent.proxycfg import gateway_routes
@@ -31,11 +31,10 @@ from rostra.agent.registration.registered import LocalService
 from rostra.connect_proxy.gateway.snapshot import (
     CONNECT_TIMEOUT_MS,
     LISTENERS_MAX,
-    Destination,
     GatewaySnapshot,
     Route,
 )
-from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS_MAX, Endpoint, write
+from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS_MAX, Endpoint
 from rostra.mesh import proxy_config
 from rostra.mesh.fields import Json
 from rostra.runtime.network.targets import Targets
@@ -220,7 +219,6 @@ class BuiltinGateway:
         self.woken = asyncio.Event()  # replaced after each change
         self.commands = ProxyCommands(self.wake)
         self.followed = FollowedGateway(owner, service, self._changed)
-        self._encoded: dict[str, tuple[Destination, orjson.Fragment]] = {}
 
     def wake(self) -> None:
         self.woken.set()
@@ -228,17 +226,9 @@ class BuiltinGateway:
 
     def _changed(self) -> None:
         if (snapshot := self.followed.snapshot) is not None and not self.followed.closed:
-            before, self._encoded = self._encoded, {}
-            for key, one in snapshot.destinations.items():
-                known = before.get(key)
-                self._encoded[key] = known if known and known[0] is one else (one, orjson.Fragment(_encode(one)))
-            encoded = _encode(write(snapshot) | {"Destinations": {key: one[1] for key, one in self._encoded.items()}})
+            encoded = msgspec.json.encode(snapshot)
             self.served = ServedGateway(encoded, hashlib.blake2b(encoded, digest_size=8).hexdigest())
         self.wake()
-
-
-def _encode(value: object) -> bytes:
-    return orjson.dumps(value, write, orjson.OPT_PASSTHROUGH_DATACLASS)
 
 
 class BuiltinGateways:

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from rostra.acl.intention import precedence
 from rostra.acl.permission import HttpIntention
 from rostra.agent.cluster.interface import Row
 from rostra.agent.proxycfg.watch_set import WatchSet
-from rostra.connect_proxy.snapshot import Rule, Site
+from rostra.connect_proxy.snapshot import Action, Rule, Site
 from rostra.mesh.kinds.intentions import intentions_of
 from rostra.runtime.tls.anchors import pooled_anchors
 from rostra.server.state.engine.rows import ConfigEntryRow, RootRow, read_row
@@ -33,7 +33,14 @@ class SiteAccess(NamedTuple):
     def rules(self) -> tuple[Rule, ...]:
         """Return the intentions in the form that a snapshot holds."""
         return tuple(
-            Rule(i.source, i.action, precedence(i.source, i.destination), "", i.destination, i.drain_ms, i.peer)
+            Rule(
+                source=i.source,
+                action=cast(Action, i.action),
+                precedence=precedence(i.source, i.destination),
+                destination=i.destination,
+                drain_ms=i.drain_ms,
+                peer=i.peer,
+            )
             for i in self.intentions
         )
 

@@ -12,11 +12,11 @@ import asyncio
 import hashlib
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-import orjson
+from msgspec.structs import replace
 
 from rostra.acl.authorizer import DENIED
 from rostra.acl.intention import precedence
@@ -35,7 +35,6 @@ from rostra.agent.proxycfg.proxy_commands import ProxyCommands
 from rostra.agent.proxycfg.revocation import Revocations
 from rostra.agent.proxycfg.site_access import SiteAccess, anchors_of, issuers_of, site_access
 from rostra.agent.proxycfg.sites import Sites
-from rostra.agent.proxycfg.subsets import Instance
 from rostra.agent.proxycfg.upstreams import (
     bind_of,
     entries_in,
@@ -59,16 +58,15 @@ from rostra.connect_proxy.snapshot import (
     CONNECT_TIMEOUT_MS_MAX,
     NAME_CHARS_MAX,
     UPSTREAMS_MAX,
+    Action,
     Address,
     Leaf,
     NamedPort,
-    Part,
     ProxySnapshot,
     Rule,
     SnapshotError,
     Upstream,
     port_server_name,
-    write,
 )
 from rostra.mesh.chain import Options
 from rostra.mesh.entries import GLOBAL, MESH_KEY, EntryKey
@@ -112,7 +110,8 @@ def rule_of(row: Row) -> Rule | None:
         return None
     rank = precedence(i.source, i.destination)
     short_id = i.id[:NAME_CHARS_MAX]
-    return Rule(i.source, i.action, rank, short_id, i.destination, i.drain_ms, is_local_deny=i.is_local_deny)
+    action = cast(Action, i.action)
+    return Rule(i.source, action, rank, short_id, i.destination, i.drain_ms, is_local_deny=i.is_local_deny)
 
 
 def in_order(rules: Iterable[Rule | None]) -> tuple[Rule, ...]:
@@ -139,7 +138,7 @@ class Resolved(NamedTuple):
     """A proxy's settings after config entries are applied. Only Envoy has `traffic`: see `envoy_snapshots.py`."""
 
     config: dict[str, Any]
-    upstreams: list[tuple[Upstream, tuple[Instance, ...]]]
+    upstreams: list[Upstream]
     has_public: bool = True
     traffic: Any = None
     telemetry: Policy = Policy()
@@ -161,12 +160,12 @@ class Resolved(NamedTuple):
 def _as_planned(resolved: Resolved, plan: ListenerPlan) -> Resolved:
     """Close and share the built-in proxy's listeners as a drain requires."""
     upstreams = []
-    for upstream, instances in resolved.upstreams:
+    for upstream in resolved.upstreams:
         bind = bind_key(upstream.bind)
         if bind in plan.joined or plan.is_draining:
             upstream = replace(upstream, handover=upstream.handover or (SHARE if plan.is_draining else JOIN))
         if bind not in plan.released:
-            upstreams.append((upstream, instances))
+            upstreams.append(upstream)
     return resolved._replace(upstreams=upstreams, has_public=resolved.has_public and not plan.refuses_inbound)
 
 
@@ -254,7 +253,7 @@ class FollowedProxy:
     def stale_hosts(self) -> set[str]:
         """The addresses of the upstreams' instances to which `CloseStaleConnections` applies."""
         upstreams = self._resolved.upstreams if self._resolved else ()
-        return {one.address for upstream, _ in upstreams for one in upstream.stale}
+        return {one.address for upstream in upstreams for one in upstream.stale}
 
     @property
     def public_refusal(self) -> str:
@@ -349,7 +348,7 @@ class FollowedProxy:
         """
         # An upstream meant for Envoy counts here, too. Refuse it before opening a watch per upstream.
         if not self._is_divided and (count := len(upstreams_of(self.row.proxy or {}))) > UPSTREAMS_MAX:
-            raise SnapshotError(f"has {count} entries; the limit is {UPSTREAMS_MAX}", "Upstreams")
+            raise SnapshotError(f"Upstreams has {count} entries; the limit is {UPSTREAMS_MAX}")
         proxy = self._owner.with_agent_settings(with_defaults(self.row.proxy or {}, self._of_entries))
         entries: dict[EntryKey, Json] = {}
         for key in (GLOBAL, *((kind, self._destination) for kind in OF_OWN_PROXY)):
@@ -364,12 +363,10 @@ class FollowedProxy:
         for given in upstreams_of(proxy):
             step, refusal = self._builtin_step(placement, proxy, given)
             refusals.append((step, refusal))
-            if step.builtin_listens and (found := resolve(given, self._of_entries, here, sites, self._rule)):
-                upstream, instances = found
+            if step.builtin_listens and (upstream := resolve(given, self._of_entries, here, sites, self._rule)):
                 if refusal:
                     upstream = replace(upstream, endpoints=(), priorities=(), problem=refusal)
-                    instances = ()
-                resolved.append((replace(upstream, handover=step.order) if step.order else upstream, instances))
+                resolved.append(replace(upstream, handover=step.order) if step.order else upstream)
         config = config_of(proxy) | usable(PROXY, proxy.get("config"))
         resolved = within_size_limit(resolved)
         whole = Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
@@ -426,15 +423,7 @@ class FollowedProxy:
         answers, leaf = self._inputs
         answers = answers._replace(resolved=_as_planned(answers.resolved, self._owner.plan_of(self.row.id)))
         snapshot = with_host_denies(self._snapshot(answers, leaf), self._owner.host_denies.current)
-        instances = {id(upstream): those for upstream, those in answers.resolved.upstreams}
-
-        def written(part: Part) -> dict[str, object]:
-            document = write(part)
-            if isinstance(part, Upstream) and part.endpoints:
-                document["Endpoints"] = [instance.encoded for instance in instances[id(part)]]
-            return document
-
-        encoded = orjson.dumps(snapshot, written, orjson.OPT_PASSTHROUGH_DATACLASS)
+        encoded = snapshot.to_json()
         digest = hashlib.blake2b(encoded, digest_size=8).hexdigest()
         return Served(snapshot, encoded, digest, self._holder(answers, leaf), answers.resolved.placement)
 
@@ -455,7 +444,7 @@ class FollowedProxy:
         local_ms = whole_in(merged, "local_connect_timeout_ms", most=CONNECT_TIMEOUT_MS_MAX)
         denies_all = answers.resolved.denies_all
         shares_port = any(step.order for step in answers.resolved.placement.values())
-        shares_port |= any(upstream.handover for upstream, _ in answers.resolved.upstreams)
+        shares_port |= any(upstream.handover for upstream in answers.resolved.upstreams)
         return ProxySnapshot(
             proxy_id=row.id,
             service=self._destination,
@@ -473,7 +462,7 @@ class FollowedProxy:
             default_allow=owner.default_allow and not denies_all,
             denial_cause="an extension needs Envoy" if denies_all else "",
             intentions=() if denies_all else in_order(answers.rules),
-            upstreams=tuple(upstream for upstream, _ in answers.resolved.upstreams),
+            upstreams=tuple(answers.resolved.upstreams),
             targets=self.targets.networks,
             node=row.node,
             inbound_connections_max=whole_in(merged, "max_inbound_connections"),

@@ -4,20 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple
-
-import orjson
 
 from rostra.agent.cluster.interface import Row
 from rostra.agent.views.api_json import INSTANCE_FIELDS, instance_json
 from rostra.agent.views.prepared_query import chooser
 from rostra.agent.views.tag_holds import query_selection, seen_by, tag_selection
-from rostra.connect_proxy.snapshot import (
-    WEIGHT_MAX,
-    Endpoint,
-    SnapshotError,
-    write,
-)
+from rostra.connect_proxy.snapshot import WEIGHT_MAX, Endpoint, SnapshotError
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import TERMINATING
 from rostra.runtime.observability import log as _log
@@ -41,16 +33,9 @@ _NODE_ADDRESS = NodeRow._fields.index("address")
 _limited = _log.RateLimited(_log.get("agent.proxycfg"), 60.0)
 
 
-class Instance(NamedTuple):
-    """An endpoint with its cached JSON, so that rebuilding a snapshot does not encode unchanged endpoints again."""
-
-    endpoint: Endpoint
-    encoded: orjson.Fragment
-
-
 @dataclass(frozen=True, slots=True)
 class Subset:
-    """A callable that converts a catalog row to an `Instance`, or to None if it is unhealthy or outside the subset.
+    """A callable that converts a catalog row to an `Endpoint`, or to None if it is unhealthy or outside the subset.
 
     If `port` is set, the subset has only the instances whose proxy serves that named port.
     """
@@ -82,9 +67,9 @@ class Subset:
         expression = given.get("Filter", "")
         return cls(expression, "OnlyPassing" in given, rule=rule.lenient, tags=tag_selection((), expression))
 
-    def __call__(self, row: Row) -> Instance | None:
+    def __call__(self, row: Row) -> Endpoint | None:
         found = self.endpoint(row)
-        return Instance(found, orjson.Fragment(orjson.dumps(write(found)))) if found and self.selects(row) else None
+        return found if found and self.selects(row) else None
 
     def endpoint(self, row: Row) -> Endpoint | None:
         """Return the endpoint of an instance, or None if it does not serve or its address is invalid."""

@@ -10,19 +10,20 @@ therefore never prevent the caller's snapshot from being built.
 
 from __future__ import annotations
 
+import dataclasses
 from bisect import bisect_right
 from collections.abc import Mapping
-from dataclasses import replace
 from itertools import accumulate
-from operator import attrgetter
 from typing import Any, NamedTuple
+
+from msgspec.structs import replace
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.proxy_kinds import EXEMPT, EXTENSIONS
 from rostra.agent.proxycfg.gateway_endpoints import gateway_of
 from rostra.agent.proxycfg.sites import EXPORTED_AS, Sites
-from rostra.agent.proxycfg.subsets import Instance, Subset
+from rostra.agent.proxycfg.subsets import Subset
 from rostra.agent.proxycfg.switchover import watch_switchover
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.views.prepared_query import Definitions, by_name
@@ -73,7 +74,6 @@ REMOTE_BYTES_MAX = DOCUMENT_BYTES_MAX // 2
 STALE_BYTES_MAX = DOCUMENT_BYTES_MAX // 8
 #: An endpoint's size besides its address.
 _ENDPOINT_BYTES = 48
-_ENDPOINT = attrgetter("endpoint")
 
 _limited = _log.RateLimited(_log.get("agent.proxycfg"), 60.0)
 
@@ -207,8 +207,8 @@ def entry_finder(watched: WatchSet) -> Find:
 
 def resolve(
     given: Json, watched: WatchSet, here: Options, sites: Sites, rule: MeshRule = DEFAULT_RULE
-) -> tuple[Upstream, tuple[Instance, ...]] | None:
-    """Resolve an upstream to its snapshot entry and its healthy endpoints. Call this within `watched.gather`.
+) -> Upstream | None:
+    """Resolve an upstream to its snapshot entry, with its healthy endpoints. Call this within `watched.gather`.
 
     The argument `given` is the upstream's definition, with the central defaults already merged in. Return None if the
     upstream is not a valid mesh service, or has no local address to listen on.
@@ -239,7 +239,7 @@ def resolve(
         return None
     if (bind := bind_of(given)) is None:
         return None
-    upstream = Upstream(
+    return Upstream(
         name=(name + variant_of(given))[:NAME_CHARS_MAX],
         bind_address=bind.host,
         bind_port=bind.port,
@@ -247,7 +247,7 @@ def resolve(
         bind_mode=bind.mode,
         datacenter=options.datacenter,
         identity=identity if instances or not priorities else priorities[0].identity,
-        endpoints=tuple(map(_ENDPOINT, instances)),
+        endpoints=instances,
         connect_timeout_ms=_timeout_ms(parse_duration(resolver["ConnectTimeout"])),
         server_name=target["SNI"][:NAME_CHARS_MAX],
         balancing=_balancing(node["LoadBalancer"]) if "LoadBalancer" in node else None,
@@ -257,20 +257,17 @@ def resolve(
         stale=switchover.listed if switchover else (),
         problem="; ".join(problems)[:URI_CHARS_MAX],
     )
-    return upstream, instances
 
 
-def within_size_limit(
-    resolved: list[tuple[Upstream, tuple[Instance, ...]]],
-) -> list[tuple[Upstream, tuple[Instance, ...]]]:
+def within_size_limit(resolved: list[Upstream]) -> list[Upstream]:
     """Cut the longest lists of endpoints at other sites, if all of them together exceed REMOTE_BYTES_MAX.
 
     A proxy refuses a snapshot that is too large, so another site could otherwise keep new intentions and certificates
     from reaching it. The lists of stale instances are cut likewise.
     """
-    if count := sum(bool(upstream.stale) for upstream, _ in resolved):
-        resolved = [(replace(one, stale=_fitting(one.stale, STALE_BYTES_MAX // count)), its) for one, its in resolved]
-    remote = [one for upstream, _ in resolved for one in upstream.priorities if one.site and one.endpoints]
+    if count := sum(bool(upstream.stale) for upstream in resolved):
+        resolved = [replace(one, stale=_fitting(one.stale, STALE_BYTES_MAX // count)) for one in resolved]
+    remote = [one for upstream in resolved for one in upstream.priorities if one.site and one.endpoints]
     if sum(_size_bytes(endpoint) for one in remote for endpoint in one.endpoints) <= REMOTE_BYTES_MAX:
         return resolved
 
@@ -286,7 +283,7 @@ def within_size_limit(
         problem = "; ".join(filter(None, (problem, upstream.problem)))[:URI_CHARS_MAX]
         return replace(upstream, priorities=priorities, problem=problem)
 
-    return [(limited(upstream), instances) for upstream, instances in resolved]
+    return [limited(upstream) for upstream in resolved]
 
 
 def _fitting(endpoints: tuple[Endpoint, ...], bytes_max: int) -> tuple[Endpoint, ...]:
@@ -320,7 +317,7 @@ def _behind(route: Route, watched: WatchSet, rule: MeshRule) -> tuple[Query[obje
     if not route.site:
         return instances_of(route.target, watched, rule)
     query = ImportedInstances(route.site, route.target["Service"], connect=True)
-    return query, replace(_subset_of(route.target, rule), passes_gateways=True)
+    return query, dataclasses.replace(_subset_of(route.target, rule), passes_gateways=True)
 
 
 def endpoints_of(route: Route, watched: WatchSet, rule: MeshRule = DEFAULT_RULE) -> tuple[Endpoint, ...]:
@@ -329,7 +326,7 @@ def endpoints_of(route: Route, watched: WatchSet, rule: MeshRule = DEFAULT_RULE)
         return ()
     instances = watched.each(*_behind(route, watched, rule))[:ENDPOINTS_MAX]
     if not route.via:
-        return tuple(map(_ENDPOINT, instances))
+        return instances
     healthy = (one for one in watched.each(ImportedGateways(route.site), gateway_of) if one.is_healthy)
     theirs = tuple(one.wan for one in healthy if route.via == "local" or not one.dials_out)
     ours = watched.each(MeshGateways(), gateway_of) if route.via == "local" else ()
@@ -368,7 +365,8 @@ def _subset_of(target: Json, rule: MeshRule) -> Subset:
     port = target.get("Port", "")
     if "Query" in target:
         return Subset.of_query(target["Query"], port, rule)
-    return replace(Subset.of(target["Subset"], rule) if "ServiceSubset" in target else Subset(rule=rule), port=port)
+    subset = Subset.of(target["Subset"], rule) if "ServiceSubset" in target else Subset(rule=rule)
+    return dataclasses.replace(subset, port=port)
 
 
 def whole_in(config: object, key: str, default: int = 0, most: int = 2**32 - 1) -> int:
@@ -384,7 +382,7 @@ def _value(config: object, key: str) -> Any:
     return config.get(key) if isinstance(config, dict) else None
 
 
-def _until_served(targets: list[Json], watched: WatchSet, rule: MeshRule) -> list[tuple[Instance, ...]]:
+def _until_served(targets: list[Json], watched: WatchSet, rule: MeshRule) -> list[tuple[Endpoint, ...]]:
     """Return the instances of each target, up to the first that has any. Later targets need no watch."""
     found = []
     for target in targets:

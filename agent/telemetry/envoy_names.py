@@ -10,7 +10,8 @@ import io
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from rostra.connect_proxy.gateway.snapshot import SITE, GatewaySnapshot
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot, Upstream

@@ -27,10 +27,8 @@ Priorities = tuple[tuple[Endpoint, ...], ...]
 CLOSED = "closed"
 
 
-class DirectEndpoint(Endpoint):
+class DirectEndpoint(Endpoint, frozen=True):
     """An instance without an HTTP proxy. Its application decides when an idle connection closes."""
-
-    __slots__ = ()
 
 
 class Route(NamedTuple):

@@ -130,7 +130,7 @@ class RouteTable:
         if cluster.made_of is not given:
             try:
                 destination = Destination.read(given)
-            except (SnapshotError, AttributeError):
+            except SnapshotError:
                 return UNKNOWN_NAME
             cluster.name = destination.service
             cluster.made_of = given

@@ -5,22 +5,19 @@ The agent builds it (`agent/proxycfg/mesh_gateway.py`). Its keys are a wire form
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Annotated, Any, Final
 
+from msgspec import Meta, field
+
 from rostra.connect_proxy.snapshot import (
-    ENDPOINTS_MAX,
-    NAME,
-    NOTE,
     TARGETS_MAX,
-    TIMEOUT_MS,
     Address,
-    Endpoint,
-    Many,
-    Object,
+    Endpoints,
+    Name,
+    Note,
     Part,
-    Scalar,
     SnapshotError,
+    TimeoutMs,
     json_object,
 )
 from rostra.connect_proxy.tunnel.sites import TunnelConfig
@@ -37,53 +34,46 @@ SERVICES = "services"
 SITE = "site"
 
 
-@dataclass(frozen=True, slots=True)
-class Route(Part):
+class Route(Part, frozen=True):
     """The route of the server names that end in a dot and `suffix`. The longest suffix that matches applies.
 
     A gateway refuses the names of a route whose kind it does not know.
     """
 
-    suffix: Annotated[str, "Suffix", NAME]
-    kind: Annotated[str, "Kind", NAME]
-    site: Annotated[str, "Site", NOTE] = ""  # SITE: the destination. SERVICES: the peer that calls, if it is one
-    endpoints: Annotated[tuple[Endpoint, ...], "Endpoints", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()  # SITE
-    exported: Annotated[tuple[str, ...], "Exported", Many(NAME, NAMES_MAX)] = ()  # SERVICES: lower-case names, or "*"
+    suffix: Name
+    kind: Name
+    site: Note = ""  # SITE: the destination. SERVICES: the peer that calls, if it is one
+    endpoints: Endpoints = ()  # SITE
+    exported: Annotated[tuple[Name, ...], Meta(max_length=NAMES_MAX)] = ()  # SERVICES: lower-case names, or "*"
 
 
-@dataclass(frozen=True, slots=True)
-class Destination(Part):
+class Destination(Part, frozen=True):
     """The healthy instances of a service, or of one of its subsets or named ports."""
 
-    service: Annotated[str, "Service", NAME]
-    endpoints: Annotated[tuple[Endpoint, ...], "Endpoints", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()
-    stale: Annotated[tuple[Endpoint, ...], "Stale", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()  # as in `Upstream`
+    service: Name
+    endpoints: Endpoints = ()
+    stale: Endpoints = ()  # as in `Upstream`
 
 
-@dataclass(frozen=True, slots=True)
-class GatewaySnapshot(Part):
+class GatewaySnapshot(Part, frozen=True):
     """A mesh gateway's configuration."""
 
-    proxy_id: Annotated[str, "ProxyID", NAME]
-    listeners: Annotated[tuple[Address, ...], "Listeners", Many(Object(Address), LISTENERS_MAX)] = ()
-    routes: Annotated[tuple[Route, ...], "Routes", Many(Object(Route), ROUTES_MAX)] = ()
+    proxy_id: Name = field(name="ProxyID")
+    listeners: Annotated[tuple[Address, ...], Meta(max_length=LISTENERS_MAX)] = ()
+    routes: Annotated[tuple[Route, ...], Meta(max_length=ROUTES_MAX)] = ()
     #: `Destination` objects by `destination_key`. There may be tens of thousands, so each is parsed at its first use.
-    destinations: Annotated[Any, "Destinations", Scalar(dict)] = ()
+    destinations: dict[str, Any] = field(default_factory=dict)
     #: The addresses and networks (CIDR) of this site. Only clients there may use routes to other sites.
-    local_sources: Annotated[tuple[str, ...], "LocalSources", Many(NAME, NAMES_MAX)] = ()
+    local_sources: Annotated[tuple[Name, ...], Meta(max_length=NAMES_MAX)] = ()
     #: The endpoint addresses that are host names. The gateway resolves them in the background.
-    host_names: Annotated[tuple[str, ...], "HostNames", Many(NAME, HOST_NAMES_MAX)] = ()
-    targets: Annotated[tuple[str, ...], "Targets", Many(NAME, TARGETS_MAX)] = ()  # see runtime/network/targets.py
-    connect_timeout_ms: Annotated[int, "ConnectTimeoutMs", TIMEOUT_MS] = CONNECT_TIMEOUT_MS
+    host_names: Annotated[tuple[Name, ...], Meta(max_length=HOST_NAMES_MAX)] = ()
+    targets: Annotated[tuple[Name, ...], Meta(max_length=TARGETS_MAX)] = ()  # see runtime/network/targets.py
+    connect_timeout_ms: TimeoutMs = CONNECT_TIMEOUT_MS
     #: The RPC addresses of this site's servers, to which the links of other sites go.
-    servers: Annotated[tuple[Endpoint, ...], "Servers", Many(Object(Endpoint), ENDPOINTS_MAX)] = ()
-    tunnels: Annotated[TunnelConfig | None, "Tunnels", Object(TunnelConfig)] = None
+    servers: Endpoints = ()
+    tunnels: TunnelConfig | None = None
     #: Its token is refused. Such a snapshot has no listeners or routes.
-    is_closed: Annotated[bool, "Closed", Scalar(bool)] = False
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "destinations", self.destinations or {})
-        Part.__post_init__(self)
+    is_closed: bool = field(name="Closed", default=False)
 
     @classmethod
     def from_json(cls, document: bytes | bytearray | str) -> GatewaySnapshot:

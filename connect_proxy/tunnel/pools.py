@@ -6,8 +6,10 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec.structs import replace
 
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import Loop

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Annotated, Final
 
-from rostra.connect_proxy.snapshot import NAME, PEM, ROOTS_MAX, Endpoint, Leaf, Many, Object, Part
+from msgspec import Meta
+
+from rostra.connect_proxy.snapshot import Endpoint, Leaf, Name, Part, Roots
 from rostra.connect_proxy.tls import TlsContexts
 
 #: The limits on the gateways of one site that are dialled or that may dial, and on the sites.
@@ -13,26 +14,24 @@ GATEWAYS_MAX: Final = 16
 SITES_MAX: Final = 64
 
 
-@dataclass(frozen=True, slots=True)
-class TunnelSite(Part):
+class TunnelSite(Part, frozen=True):
     """A linked site, with those of its gateways that may be at the other end of a tunnel."""
 
-    name: Annotated[str, "Name", NAME]
-    trust_domain: Annotated[str, "TrustDomain", NAME]
-    roots: Annotated[tuple[str, ...], "Roots", Many(PEM, ROOTS_MAX)]
-    identities: Annotated[tuple[str, ...], "Identities", Many(NAME, GATEWAYS_MAX)] = ()  # SPIFFE IDs, in lower case
-    endpoints: Annotated[tuple[Endpoint, ...], "Endpoints", Many(Object(Endpoint), GATEWAYS_MAX)] = ()  # to dial
+    name: Name
+    trust_domain: Name
+    roots: Roots
+    identities: Annotated[tuple[Name, ...], Meta(max_length=GATEWAYS_MAX)] = ()  # SPIFFE IDs, in lower case
+    endpoints: Annotated[tuple[Endpoint, ...], Meta(max_length=GATEWAYS_MAX)] = ()  # to dial
 
 
-@dataclass(frozen=True, slots=True)
-class TunnelConfig(Part):
+class TunnelConfig(Part, frozen=True):
     """The tunnels of one gateway. Its leaf certificate authenticates only their control connections."""
 
-    leaf: Annotated[Leaf, "Leaf", Object(Leaf)]
-    trust_domain: Annotated[str, "TrustDomain", NAME]
+    leaf: Leaf
+    trust_domain: Name
     #: The sites whose gateways dial this one, and the sites whose gateways this one dials.
-    accepted: Annotated[tuple[TunnelSite, ...], "Accepted", Many(Object(TunnelSite), SITES_MAX)] = ()
-    dialled: Annotated[tuple[TunnelSite, ...], "Dialled", Many(Object(TunnelSite), SITES_MAX)] = ()
+    accepted: Annotated[tuple[TunnelSite, ...], Meta(max_length=SITES_MAX)] = ()
+    dialled: Annotated[tuple[TunnelSite, ...], Meta(max_length=SITES_MAX)] = ()
 
 
 class SiteContexts:

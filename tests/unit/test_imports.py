@@ -108,8 +108,8 @@ LIBRARIES = {
     ),
     "lark": ("runtime.parsing.filter",),
     "logging": ("runtime.observability.log",),
-    # The CLI and the proxy would start more slowly with it.
-    "msgspec": ("agent", "dns", "server", "wire.codec"),
+    # The CLI would start more slowly with it.
+    "msgspec": ("agent", "connect_proxy", "dns", "server", "wire.codec"),
     "pysyncobj": ("server.raft",),
     "re2": ("wire.values.pattern",),
     "sortedcontainers": ("server.state",),

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 import orjson
+from msgspec import to_builtins
 
 from rostra.acl.intention import HERE, Intention, Origin, decide
 from rostra.agent.cluster.interface import Key, Row
@@ -16,7 +17,7 @@ from rostra.agent.http.routing import Request, Response, Route, dump_json
 from rostra.agent.proxycfg.site_access import anchors_of, issuers_of, peer_intentions_of, site_of
 from rostra.agent.proxycfg.upstreams import entries_in
 from rostra.agent.views.api_json import Shape
-from rostra.connect_proxy.snapshot import Site, write
+from rostra.connect_proxy.snapshot import Site
 from rostra.mesh.entries import MESH_KEY
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import IntentionRow, RootRow, read_row
@@ -28,7 +29,7 @@ from rostra.server.state.mesh.intention import IntentionsFor
 from rostra.server.state.mesh.peer_intention import PeerIntentions
 from rostra.wire.errors import BadRequest
 
-_SITE = Shape(lambda key, row: write(site_of(row)))
+_SITE = Shape(lambda key, row: to_builtins(site_of(row)))
 
 
 class SiteDecision(NamedTuple):
@@ -54,7 +55,7 @@ async def site_roots(request: Request, agent: Agent) -> Response:
 
     def join(parts: list[bytes]) -> bytes:
         sites = tuple(Site.read(orjson.loads(part)) for part in parts)
-        return dump_json({"Sites": [*map(write, sites)], "Anchors": anchors_of(issuers, sites), "TLS": tls})
+        return dump_json({"Sites": to_builtins(sites), "Anchors": anchors_of(issuers, sites), "TLS": tls})
 
     return await request.reads.answer(SiteTrusts(), _SITE.view(issuers, repr(tls), join=join))
 

@@ -72,7 +72,7 @@ class World:
         self.sites = Sites(watched, HERE, "caller")
         found = resolve(proxy["upstreams"][0], watched, HERE, self.sites)
         assert found is not None
-        return found[0]
+        return found
 
     def addresses(self, proxy: Any = None, **fields: Any) -> list[str]:
         return [one.address for priority in self.upstream(proxy, **fields).priorities for one in priority.endpoints]

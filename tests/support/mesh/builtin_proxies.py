@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
 import io
 import socket
 import threading
 from collections.abc import Callable
 from typing import Any
+
+from msgspec.structs import replace
 
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.serve import Limits, Proxy
@@ -63,7 +64,7 @@ class RunningProxy:
         return bool(self.on_loop(lambda: self.proxy.apply(snapshot)))
 
     def change(self, **fields: Any) -> bool:
-        return self.apply(dataclasses.replace(self.snapshot, **fields))
+        return self.apply(replace(self.snapshot, **fields))
 
     def address(self, listener: str = "public") -> tuple[str, int]:
         def bound() -> str:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from rostra.connect_proxy.outbound import FIRST_ROUTE_ATTEMPTS, Outbound, OutboundPolicy
 from rostra.connect_proxy.snapshot import Endpoint, Priority, Upstream

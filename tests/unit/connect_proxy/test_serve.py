@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import os
 import re
@@ -10,10 +9,10 @@ import socket
 import ssl
 import threading
 import time
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from rostra.connect_proxy.serve import Limits
 from rostra.connect_proxy.snapshot import Address, Endpoint, Rule
@@ -501,7 +500,7 @@ def test_removed_root_affects_only_new_connections(mesh):
 def test_an_unusable_leaf_changes_nothing(mesh):
     server = mesh.server(mesh.app())
     client = mesh.client(server)
-    broken = dataclasses.replace(server.snapshot.leaf, key_pem="-----BEGIN nothing")
+    broken = replace(server.snapshot.leaf, key_pem="-----BEGIN nothing")
     assert server.change(leaf=broken) is False
     assert "snapshot refused" in server.log
     with client.connect("upstream:web") as connection:
@@ -566,8 +565,8 @@ def test_upstreams_come_and_go_without_touching_the_others(mesh):
     kept = client.connect("upstream:web")
     assert exchange(kept, b"x") == b"x"
     first = client.snapshot.upstreams[0]
-    second = dataclasses.replace(mesh.upstream("web", server.address()), name="web2")
-    client.change(upstreams=(first, dataclasses.replace(second, bind_address="127.0.0.2")))
+    second = replace(mesh.upstream("web", server.address()), name="web2")
+    client.change(upstreams=(first, replace(second, bind_address="127.0.0.2")))
     with client.connect("upstream:web2") as connection:
         assert exchange(connection, b"x") == b"x"
     gone = client.address("upstream:web2")
@@ -582,9 +581,7 @@ def test_port_in_use_is_logged_once_and_bound_when_free(mesh):
     blocker = socket.create_server(("127.0.0.1", kept_port()))
     taken = Address(*blocker.getsockname())
     server = mesh.server(mesh.app())
-    upstream = dataclasses.replace(
-        mesh.upstream("web", server.address()), bind_address=taken.host, bind_port=taken.port
-    )
+    upstream = replace(mesh.upstream("web", server.address()), bind_address=taken.host, bind_port=taken.port)
     client = mesh.proxy("caller", upstreams=(upstream,))
     found = re.search(r".*cannot listen.*", client.log)
     assert found
@@ -669,7 +666,7 @@ def test_endpoints_may_be_ipv6(mesh):
     app = mesh.app()
     server = mesh.proxy("web", public=Address("::1", 0), local=Address(*app.address))
     port = server.address()[1]
-    upstream = dataclasses.replace(mesh.upstream("web"), endpoints=(Endpoint("::1", port),))
+    upstream = replace(mesh.upstream("web"), endpoints=(Endpoint("::1", port),))
     client = mesh.proxy("caller", upstreams=(upstream,))
     with client.connect("upstream:web") as connection:
         assert exchange(connection, b"x") == b"x"

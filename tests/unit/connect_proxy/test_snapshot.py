@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import fields, replace
 
+from rostra.connect_proxy.gateway.snapshot import GatewaySnapshot
 from rostra.connect_proxy.snapshot import (
     Address,
     Endpoint,
     Leaf,
+    Part,
     ProxySnapshot,
     Rule,
     SnapshotError,
@@ -127,25 +131,26 @@ def spoiled(path: str, value: object) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("path", "value", "told"),
     [
-        ("ProxyID", "", "ProxyID is empty"),
-        ("ProxyID", None, "ProxyID is missing"),
-        ("Service", "a" * 300, "limit is 255"),
-        ("Service", "a\nb", "unprintable"),
-        ("Public.Port", 70000, "Public.Port is 70000"),
-        ("Public.Port", "21000", "Public.Port must be of type int"),
-        ("Public.Port", True, "Public.Port must be of type int"),
-        ("Public", 1, "Public must be an object"),
+        ("ProxyID", "", "length >= 1 - at `$.ProxyID`"),
+        ("ProxyID", None, "missing required field `ProxyID`"),
+        ("Service", "a" * 300, "length <= 255 - at `$.Service`"),
+        ("Service", "a\nb", "`service` has unprintable"),
+        ("Targets", ["a", "a\nb"], "`targets` has unprintable"),
+        ("Public.Port", 70000, "<= 65535 - at `$.Public.Port`"),
+        ("Public.Port", "21000", "got `str` - at `$.Public.Port`"),
+        ("Public.Port", True, "got `bool` - at `$.Public.Port`"),
+        ("Public", 1, "got `int` - at `$.Public`"),
         ("Roots", [], "no peer could be trusted"),
-        ("Roots", [1], "Roots.0 must be of type str"),
-        ("Roots", "x", "Roots must be a list"),
-        ("Roots", ["x"] * 65, "65 entries"),
-        ("Leaf.KeyPEM", "x" * 70000, "Leaf.KeyPEM has 70000 characters"),
-        ("DefaultAllow", "yes", "DefaultAllow must be of type bool"),
-        ("Intentions.0.Action", "perhaps", "'allow' or 'deny'"),
-        ("Intentions.0.Action", ["allow"], "'allow' or 'deny'"),
-        ("Intentions.0.Precedence", 12, "0 to 9"),
+        ("Roots", [1], "got `int` - at `$.Roots[0]`"),
+        ("Roots", "x", "got `str` - at `$.Roots`"),
+        ("Roots", ["x"] * 65, "length <= 64 - at `$.Roots`"),
+        ("Leaf.KeyPEM", "x" * 70000, "length <= 65536 - at `$.Leaf.KeyPEM`"),
+        ("DefaultAllow", "yes", "got `str` - at `$.DefaultAllow`"),
+        ("Intentions.0.Action", "perhaps", "'perhaps' - at `$.Intentions[0].Action`"),
+        ("Intentions.0.Action", ["allow"], "got `array` - at `$.Intentions[0].Action`"),
+        ("Intentions.0.Precedence", 12, "<= 9 - at `$.Intentions[0].Precedence`"),
         ("Upstreams.0.Identity", "https://x", "spiffe://"),
-        ("Upstreams.0.Endpoints", [{"Address": "a", "Port": 0}], r"Upstreams.0.Endpoints.0.Port is 0; .* 1 to 65535"),
+        ("Upstreams.0.Endpoints", [{"Address": "a", "Port": 0}], ">= 1 - at `$.Upstreams[0].Endpoints[0].Port`"),
         ("Upstreams.0.BindPort", 21000, "both bind"),
     ],
 )
@@ -153,7 +158,7 @@ def test_a_wrong_field_is_named(path, value, told):
     bad = spoiled(path, value)
     if told == "both bind":
         bad["Public"]["Address"] = "127.0.0.1"
-    with pytest.raises(SnapshotError, match=told):
+    with pytest.raises(SnapshotError, match=re.escape(told)):
         ProxySnapshot.from_json(json.dumps(bad))
 
 
@@ -161,3 +166,46 @@ def test_a_wrong_field_is_named(path, value, told):
 def test_non_object_is_refused(text):
     with pytest.raises(SnapshotError):
         ProxySnapshot.from_json(text)
+
+
+def test_null_is_an_absent_field_at_any_depth():
+    snapshot = ProxySnapshot.from_json(json.dumps(spoiled("Upstreams.0.Endpoints.0.Weight", None) | {"Targets": None}))
+    assert snapshot.upstreams[0].endpoints[0].weight == 1
+    assert snapshot.targets == ()
+
+
+@pytest.mark.parametrize("wrong", [{"port": 0}, {"port": "80"}, {"address": ""}, {"address": "a\nb"}])
+def test_part_is_validated_on_construction_and_on_replacement(wrong):
+    with pytest.raises(SnapshotError):
+        Endpoint(**{"address": "a", "port": 80} | wrong)
+    with pytest.raises(SnapshotError):
+        replace(Endpoint("a", 80), **wrong)
+
+
+def test_gateway_refuses_the_snapshot_of_a_sidecar():
+    with pytest.raises(SnapshotError, match="omit -mesh-gateway"):
+        GatewaySnapshot.from_json(json.dumps(document()))
+
+
+#: The released keys of the parts that no golden snapshot has. A key follows its field's name, so a rename changes it.
+KEYS = {
+    "NamedPort": "ServerName Port",
+    "TlsSettings": "MinVersion MaxVersion Ciphers Curve",
+    "Site": "Name TrustDomain Datacenter IsPeer Roots OurNameThere Intermediates",
+    "Balancing": "Policy Choices",
+    "Ejection": "Failures ChancePercent SharePercentMax FirstMs",
+    "Priority": "Identity ServerName Endpoints ConnectTimeoutMs Site GatewayAttempts",
+    "TunnelSite": "Name TrustDomain Roots Identities Endpoints",
+    "TunnelConfig": "Leaf TrustDomain Accepted Dialled",
+    "Route": "Suffix Kind Site Endpoints Exported",
+    "Destination": "Service Endpoints Stale",
+    "GatewaySnapshot": (
+        "ProxyID Listeners Routes Destinations LocalSources HostNames Targets ConnectTimeoutMs Servers Tunnels Closed"
+    ),
+}
+
+
+@pytest.mark.parametrize("name", KEYS)
+def test_part_keeps_its_released_keys(name):
+    [part] = [one for one in Part.__subclasses__() if one.__name__ == name]
+    assert {one.encode_name for one in fields(part)} >= set(KEYS[name].split())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import http.server
 import io
 import json
@@ -12,6 +11,7 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
+from msgspec.structs import replace
 
 from rostra.connect_proxy import source
 from rostra.connect_proxy.log import Log
@@ -163,7 +163,7 @@ def test_only_a_repeated_404_is_logged(mesh, agent, eventually):
 def test_invalid_snapshot_is_logged_once_and_not_applied(mesh, agent, eventually):
     got = Received(agent.url, proxy_id="p")
     agent.set(b'{"ProxyID": ""}')
-    eventually(lambda: "cannot be used: Service is missing" in got.out.getvalue())
+    eventually(lambda: "cannot be used: Expected `str` of length >= 1 - at `$.ProxyID`" in got.out.getvalue())
     good = mesh.snapshot("web")
     agent.set(good.to_json())
     eventually(lambda: got.snapshots == [good])
@@ -309,6 +309,6 @@ def test_a_proxy_connects_only_where_its_agent_allows_it(mesh):
     assert found.local is None
     assert found.upstreams[0].endpoints == (Endpoint("192.0.2.7", 1), Endpoint("10.0.0.1", 2))
     assert len(refused) == 2
-    limited = dataclasses.replace(snapshot, targets=("10.0.0.0/8",))
+    limited = replace(snapshot, targets=("10.0.0.0/8",))
     found = with_addresses(limited, pytest.fail, refused.append)
     assert [e.address for e in found.upstreams[0].endpoints] == ["10.0.0.1"]

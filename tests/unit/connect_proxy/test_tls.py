@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import ssl
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from rostra.connect_proxy.tls import TlsChannel, TlsContexts, TlsError, _days, _seconds
 from tests.support.mesh_certs import MeshCA, service_uri
@@ -151,9 +151,9 @@ def test_unusable_pem_is_refused_without_a_password_prompt(as_leaf, spoil):
     if spoil == "roots":
         roots = ("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----",)
     elif spoil == "other key":
-        leaf = dataclasses.replace(leaf, key_pem=CA.leaf("api").key_pem)
+        leaf = replace(leaf, key_pem=CA.leaf("api").key_pem)
     else:
-        leaf = dataclasses.replace(leaf, **{f"{spoil}_pem": "nonsense"})
+        leaf = replace(leaf, **{f"{spoil}_pem": "nonsense"})
     with pytest.raises(TlsError) as refused:
         TlsContexts(leaf, roots)
     assert refused.value.reason == ("bad_roots" if spoil == "roots" else "bad_leaf")

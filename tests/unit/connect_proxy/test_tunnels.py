@@ -8,10 +8,10 @@ import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from rostra.agent.telemetry.envoy_names import Page
 from rostra.connect_proxy.gateway.serve import Gateway

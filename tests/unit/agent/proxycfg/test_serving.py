@@ -49,7 +49,7 @@ def decided(rows: list[Any], fields: Any, as_consul: bool = False, remote: str =
         world.put(query, *rows)
     given = {"destination_name": "web", "local_bind_port": 1}
     sites = Sites(world, HERE, "caller")
-    builtin, _ = resolve(given, world, HERE, sites, rule)
+    builtin = resolve(given, world, HERE, sites, rule)
     found = [(next((one.endpoints for one in builtin.priorities if one.endpoints), builtin.endpoints), builtin.stale)]
     chain, _ = sites.extended(source_of(given, world).chain(HERE))
     targets, switchover = envoy_endpoints.of_chain(world, chain, {}, {}, rule)

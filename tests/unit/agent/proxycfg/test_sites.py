@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import orjson
+import msgspec
 import pytest
 
 from rostra.agent.proxycfg.site_paths import upstream_path
@@ -14,7 +14,7 @@ from rostra.agent.xds import protos
 from rostra.agent.xds.listeners import sidecar
 from rostra.agent.xds.shapes import Compiled, Own
 from rostra.agent.xds.traffic import Outbound
-from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address, write
+from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address
 from rostra.mesh.chain import compile_chain, for_older_agents
 from rostra.mesh.entries import decode, key_of
 from rostra.mesh.kinds.routing import routing_field_of_level_5
@@ -250,11 +250,11 @@ def test_endpoints_of_a_peer_cannot_make_a_snapshot_too_large(world: World) -> N
     world.put(ImportedInstances("eu", "web", True), *(instance(f"{n}.{'x' * 240}") for n in range(128)))
     large = world.upstream(destination_peer="eu")
     small = world.upstream(datacenter="dc2")
-    assert within_size_limit([(large, ())]) == [(large, ())]
+    assert within_size_limit([large]) == [large]
 
-    kept = [upstream for upstream, _ in within_size_limit([(small, ()), *[(large, ())] * 16])]
-    assert len(orjson.dumps([large] * 16, write, orjson.OPT_PASSTHROUGH_DATACLASS)) > DOCUMENT_BYTES_MAX
-    assert len(orjson.dumps(kept, write, orjson.OPT_PASSTHROUGH_DATACLASS)) < 0.6 * DOCUMENT_BYTES_MAX
+    kept = within_size_limit([small, *[large] * 16])
+    assert len(msgspec.json.encode([large] * 16)) > DOCUMENT_BYTES_MAX
+    assert len(msgspec.json.encode(kept)) < 0.6 * DOCUMENT_BYTES_MAX
     assert kept[0] == small
     assert all(priority.endpoints for priority in kept[1].priorities)
     assert "only some endpoints" in kept[1].problem

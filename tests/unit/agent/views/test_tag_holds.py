@@ -63,7 +63,7 @@ async def found_by_tag(api: Api, tag: str, other: str) -> dict[str, list[str]]:
     rows = (await api.agent.results.fetch(ServiceInstances("pg"))).rows.values()
     for expression in (has_tag, lacks_other):
         chosen = filter(None, map(Subset.of({"Filter": expression}), rows))
-        found[f"subset {expression}"] = [one.endpoint.address for one in chosen]
+        found[f"subset {expression}"] = [one.address for one in chosen]
     return {lookup: sorted(addresses) for lookup, addresses in found.items()}
 
 

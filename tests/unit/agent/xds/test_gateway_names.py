@@ -1,8 +1,7 @@
 """Names in gateway entries that differ as written and are the same to Envoy."""
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from rostra.agent.config.check_entries import read_entry
 from rostra.agent.xds.resources import Compiler

@@ -2,9 +2,9 @@
 
 import json
 import random
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from rostra.agent.envoy.previous_versions import PreviousVersions
 from rostra.agent.xds import protos

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ import pytest
 import re2
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from rostra.acl.permission import HttpIntention
 from rostra.agent.xds import protos
