@@ -29,7 +29,6 @@ from rostra.runtime.concurrency.tasks import (
     describe_os_error,
     exit_on_thread_crash,
     report_callback_errors,
-    wait_at_most,
 )
 from rostra.runtime.network import event_loop
 from rostra.runtime.observability import log as logging
@@ -50,7 +49,6 @@ log = logging.get("agent")
 #: Stops an agent that is about to be started again: `RestartKillSignal=` of its unit.
 RESTART_SIGNAL = signal.SIGUSR2
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, RESTART_SIGNAL)
-STOP_S = 1.6
 FDS_NEEDED = 4096
 FDS_LEAST = 64  # with fewer, the event loop cannot be created and the process aborts
 
@@ -294,7 +292,7 @@ async def _serve(
     finally:
         starting.cancel()
         stopping.cancel()
-        await wait_at_most(STOP_S, running.stop())
+        await running.stop()
     if watch.has_moved and not stopped_by:
         server_socket = server_process.socket_path if server_process and server_process.attached else ""
         reexec({"tokens": running.parts.tokens.given, "server_socket": server_socket})

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
+from itertools import starmap
 from typing import TypeVar
 
-from rostra.runtime.concurrency.tasks import Tasks
+from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.observability import log as logging
 from rostra.wire.errors import RostraError
 
 log = logging.get("agent")
 
+#: The time for stopping all parts in their order, and then for those that are left.
+STOP_S = 1.6
+STOP_REMAINING_S = 0.5
 
 T = TypeVar("T")
 
@@ -27,12 +32,15 @@ class Lifetime:
         self.stop_steps: list[tuple[str, Callable[[], Awaitable[object]]]] = []
 
     async def stop(self) -> None:
-        for name, end in reversed(self.stop_steps):
-            try:
-                await end()
-            except Exception as e:  # one part's failure must not keep the others alive
-                log.err("part did not stop cleanly", part=name, exc_info=e)
-        await self.tasks.stop(0.5)
+        """Stop the parts in turn. If one hangs, for example on its disk, stop all remaining parts at once."""
+        remaining = [("background tasks", partial(self.tasks.stop, 0.5)), *self.stop_steps]
+
+        async def stop_in_turn() -> None:
+            while remaining:
+                await _stop_part(*remaining.pop())
+
+        if not await wait_at_most(STOP_S, stop_in_turn()):
+            await wait_at_most(STOP_REMAINING_S, asyncio.gather(*starmap(_stop_part, remaining)))
 
     def spawn(self, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
         return self.tasks.start(getattr(coro, "__qualname__", "task"), coro)
@@ -50,3 +58,10 @@ class Lifetime:
         if isinstance(outcome, RostraError):
             raise outcome
         return outcome
+
+
+async def _stop_part(name: str, stop: Callable[[], Awaitable[object]]) -> None:
+    try:
+        await stop()
+    except Exception as e:  # one part's failure must not keep the others alive
+        log.err("part did not stop cleanly", part=name, exc_info=e)

@@ -206,6 +206,20 @@ async def test_lost_rpc_call_is_retried_unless_once(tmp_path: Path) -> None:
         assert len(asked) == 3
 
 
+async def test_call_that_cannot_be_retried_prevents_a_move_only_until_its_response(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, size=1) as cluster:
+        server = await cluster.leading()
+        session = cluster.session(server)
+
+        async def may_move(peer: Any, args: dict[str, Any], caller: Any) -> bool:
+            return session.can_retry_all
+
+        server.endpoint.dispatcher._handlers["test.may-move"] = MethodHandler(may_move, lambda *_: True)
+
+        assert not await session.call("test.may-move", {}, once=True)
+        assert session.can_retry_all
+
+
 async def test_concurrent_increments_by_compare_and_set_lose_none_over_a_change_of_leader(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leading()

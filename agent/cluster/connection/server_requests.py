@@ -60,7 +60,7 @@ class ServerRequests:
         #: Set while writes are traced: see agent/telemetry/control_spans.py.
         self.trace_write: Callable[[str, Caller], tuple[Caller, Callable[[Exception | None], None]]] | None = None
         self._client: RpcClient | None = None  # the current connection, if the subclass keeps it here
-        self._once_until = 0.0  # until then, a call that cannot be retried may be in flight
+        self._once_calls = 0  # the calls in progress that cannot be retried
         self._transfers: set[ByteStream] = set()  # the streams that cannot be retried
         self.server_hello: dict[str, object] = {}
         self.lag = ServerLag()
@@ -112,7 +112,7 @@ class ServerRequests:
 
         Uploads and downloads that have begun cannot be retried, nor can calls made with `once=True`.
         """
-        return time.monotonic() >= self._once_until and not self.has_open_transfer
+        return not self._once_calls and not self.has_open_transfer
 
     @property
     def has_open_transfer(self) -> bool:
@@ -258,11 +258,10 @@ class ServerRequests:
         deadline = time.monotonic() + timeout_s
         if self._client is None and isinstance(method, ReadMethod) and self.offline_phase() is Phase.LONG_OUTAGE:
             await self.connected_by(time.monotonic() + OUTAGE_HOLD_S)
-        if once:
-            self._once_until = max(self._once_until, deadline)
         while True:
             client = await self._connected_for(method, caller.token, deadline, args=args)
             was_behind = self.lag.is_behind
+            self._once_calls += once
             try:
                 reply: Reply = await self._told(
                     by_deadline(client.call(*self._scope, "act", method, args, caller.packed()), deadline)
@@ -281,6 +280,8 @@ class ServerRequests:
                     raise Timeout("the server was lost before it answered; it may or may not have been done") from None
                 if time.monotonic() >= deadline:
                     raise
+            finally:
+                self._once_calls -= once
 
     async def download(
         self, method: StreamMethod[Request, Reply], args: RequestOf[Request], *, caller: Caller = ANONYMOUS

@@ -46,7 +46,8 @@ class Recovery:
             sleep(0.5)
             sick = [server for server in world.servers() if self._is_unusable(server)]
             sick_since = {server: sick_since.get(server, kernel.now) for server in sick}
-            due = [server for server, since in sick_since.items() if since < kernel.now - NOTICED_S]
+            # A new leader must first observe the servers.
+            due = [one for one, since in sick_since.items() if max(since, world.elected_at) < kernel.now - NOTICED_S]
             examiners = [host for host in world.servers() if world.is_healthy_server(host) and host.agent.is_working]
             if not due or not examiners or world.reshaped_by:
                 continue
