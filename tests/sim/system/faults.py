@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import signal
 from collections.abc import Callable, Iterator
@@ -218,4 +219,6 @@ def step_clock(event: Fault) -> None:
     step_s = event.rng.choice((-1, 1)) * 10 ** event.rng.uniform(0, 5)
     with event.lasting(f"the clock of {event.host} is {step_s:+.0f} s off"):
         event.host.wall_offset_s += step_s
+        event.host.clock_wrong_until = math.inf
     event.host.wall_offset_s -= step_s
+    event.host.clock_wrong_until = kernel.now

@@ -63,6 +63,8 @@ class Host(Machine):
         self.reachable_at = 0.0
         self.frozen_while_troubled_at = -math.inf
         self.power_losses = [-math.inf]
+        #: When the latest fault of its wall clock ends.
+        self.clock_wrong_until = -math.inf
         self._write_back()
 
     def configure(self, settings: dict[str, Any]) -> None:

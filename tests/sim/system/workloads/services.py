@@ -49,6 +49,8 @@ class Service:
         if self._ttl_s and self.host.power_losses[-1] < self._passed_at + WRITEBACK_S:
             self._passes_until = -math.inf  # as in Consul, the status of a TTL check is not synced
         while True:
+            if self._ttl_s and self._passed_at < self.host.clock_wrong_until:
+                self._passes_until = -math.inf  # as in Consul, a restart measures the TTL by the wall clock
             if kernel.now > self._passes_until:
                 self._register(client)
             elif kernel.now > self._passes_until - self._ttl_s / 2:
