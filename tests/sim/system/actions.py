@@ -31,6 +31,7 @@ class Actions:
         self._world = world
         self._generator = Generator(self._send)
         self._restores = 0
+        self._secondary_snapshots: set[bytes] = set()
         rng = world.rng("routes")
         self._routes = requests.draw_routes(rng, rng.choice((3, 10, 30)), lambda name: not name.startswith("GET "))
         #: The routes that can be aimed at the workloads. Incidents use these.
@@ -115,6 +116,8 @@ class Actions:
         world.trace(f"{request} got {response}"[:400])
         if response.status == 200:
             world.count("route", request.route)
+        if request.route == "GET /v1/snapshot" and (host.site == SECONDARY or f"dc={SECONDARY}" in request.path):
+            self._secondary_snapshots.add(response.body)
         if request.effect == "restores":
             world.operator.start_thread(lambda: self._end_restore(response))
         elif request.effect == "leaves":
@@ -134,6 +137,8 @@ class Actions:
             world.excuse(host, STREAM_S)
         elif request.effect == "retires":
             world.excuse(world.by_name[request.values["client"]], math.inf)
+        elif request.effect == "restores" and request.body in self._secondary_snapshots:
+            world.reshaped_by = "the primary has got the secondary's snapshot"
         elif request.effect == "reshapes":
             world.reshaped_by = request.route
 

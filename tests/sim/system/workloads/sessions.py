@@ -12,7 +12,7 @@ from tests.torture.promises import CURRENT_S, Promise
 
 def abandon_sessions(world: World, rng: random.Random) -> None:
     ttl_s = world.longest_s("session_ttl_min", 10)
-    lifetime_s = max(2 * ttl_s, world.longest_s("session_failure_timeout", 10))
+    lifetime_s = ttl_s + max(ttl_s, world.longest_s("session_failure_timeout", 10))
     created_at: dict[str, float] = {}
     while True:
         sleep(rng.uniform(4, 12))
