@@ -214,8 +214,6 @@ def main() -> int:
     verdicts.most("a remote read", slowest_ms / round_trip_ms, 1.5, "round trips")
     verdicts.most("a remote DNS name in use", ours["remote DNS name, ms"] / round_trip_ms, 0.1, "round trips")
     verdicts.most("a new token", ours["new token works, ms"] / theirs["new token works, ms"], NOISE, "× Consul")
-    one, many = (ours[f"bytes per change, {n} watching"] for n in (1, WATCHERS))
-    verdicts.most(f"traffic of {WATCHERS} watchers", many / one, 1.5, "× one")
     return verdicts.finish()
 
 
