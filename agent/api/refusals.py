@@ -10,7 +10,6 @@ from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import row_by_row
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.registration.refusals import refused_rows
 from rostra.agent.registration.registered import LocalService
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.wire.caller import Caller
@@ -43,7 +42,7 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
     if agent.is_remote:
         reported = await agent.servers.call(REFUSALS_LIST, {"service": service}, caller=request.caller)
         return json_response([dict(zip(_FIELDS, row)) for row in sorted(reported)])
-    own = refused_rows(agent.sync) if agent.sync is not None and request.can.node_read(node) else []
+    own = agent.sync.refused_rows() if agent.sync is not None and request.can.node_read(node) else []
     wanted = (row for row in own if service.lower() in ("", row[1].lower()))
     rows: list[tuple[str, ...]] = [(node, *row) for row in wanted if not row[0] or request.can.service_read(row[1])]
     with suppress(BadRequest, NoLeader, Timeout):  # older server, or no leader: list only this node's

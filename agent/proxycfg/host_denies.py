@@ -17,21 +17,18 @@ from pathlib import Path
 
 from rostra.acl.host_deny import DENIES_MAX, PART, REMEDY, HostDeny, parse_denies
 from rostra.acl.intention import ANY
-from rostra.agent.cluster.interface import Servers
-from rostra.runtime.concurrency.tasks import wait_at_most
+from rostra.agent.registration.leader_report import LeaderReport
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
 from rostra.runtime.storage import damaged_files
 from rostra.runtime.storage.background_writer import NO_RESPONSE, BackgroundWriter
 from rostra.runtime.storage.data_directory import FORMAT, FORMAT_WITH_DENIES, check_format, write_format
 from rostra.runtime.storage.files import sync, write_durably
-from rostra.wire.conventions.refusals import REPORT_EVERY_S
-from rostra.wire.errors import BadRequest, Conflict, NoLeader, RostraError, Timeout
+from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.methods.mesh import HOST_DENIES_REPORT
 
 FILE_NAME = "host-denies.json"
 FILE_BYTES_MAX = 1 << 18
-RETRY_S = 2.0
 _FILE_PART = "file of host denies"
 _DAMAGE_REMEDY = "As root, repeat each `rostra intention block`, then run `rostra intention unblock '*' '*'`."
 
@@ -43,11 +40,11 @@ class HostDenies:
 
     def __init__(self, changed: Callable[[], None]) -> None:
         self.current: tuple[HostDeny, ...] = ()
+        self.report = LeaderReport(HOST_DENIES_REPORT)
         self._changed = changed
         self._path: Path | None = None
         self._writer: BackgroundWriter  # `load` sets it
         self._writing = asyncio.Lock()
-        self._is_unreported = asyncio.Event()
 
     async def load(self, directory: Path) -> None:
         """Read the stored denies, before anything is served. If they are lost, deny every caller."""
@@ -82,19 +79,6 @@ class HostDenies:
                 log.warn("host deny changed", deny=str(deny), action="removed")
         return is_change
 
-    async def report(self, servers: Servers) -> None:
-        """Tell the leader about each change, and repeat that while there are denies. Runs until cancelled."""
-        pause_s = 0.0
-        while True:
-            await wait_at_most(pause_s if self.current else None, self._is_unreported.wait())
-            self._is_unreported.clear()
-            pause_s = REPORT_EVERY_S
-            with suppress(RostraError):  # an older server
-                try:
-                    await servers.call(HOST_DENIES_REPORT, {"rows": [tuple(deny) for deny in self.current]})
-                except (NoLeader, Timeout):
-                    pause_s = RETRY_S
-
     def _add(self, deny: HostDeny) -> None:
         denies = tuple(sorted({*self.current, deny}))
         if len(denies) > DENIES_MAX:
@@ -127,7 +111,7 @@ class HostDenies:
             return
         self.current = denies
         self._changed()
-        self._is_unreported.set()
+        self.report.set(map(tuple, denies))
         if denies:
             conditions.report(PART, f"this host denies {', '.join(map(str, denies))}", REMEDY)
         else:

@@ -5,7 +5,8 @@ check_runner.py    runs the checks and applies their results
 last_run.py        whether the stored statuses are outdated by a reboot
 drains.py          the deregistered proxies that still finish their calls
 store.py           persists registrations, in the files of `local_files.py` and `wal.py`
-anti_entropy.py    finds and removes differences from the catalog; `refusals.py` reports refused writes
+anti_entropy.py    finds and removes differences from the catalog
+leader_report.py   tells the leader about refused writes, host denies and the problems of proxies
 bounds.py          splits a registration into commands, and refuses one that is too large
 service_token.py   creates a token for a service on request
 usage_report.py    tells the servers which tokens this node uses

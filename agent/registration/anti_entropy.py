@@ -38,6 +38,7 @@ from rostra.agent.definitions.fields import frozen
 from rostra.agent.registration import own_node
 from rostra.agent.registration.bounds import SERVERS_SERVICE, check_fields, in_commands, service_fields
 from rostra.agent.registration.inventory import Index
+from rostra.agent.registration.leader_report import LeaderReport
 from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.concurrency.tasks import Tasks, finish_all, wait_at_most
 from rostra.runtime.observability import conditions
@@ -55,7 +56,9 @@ from rostra.server.state.discovery.health import NodeChecks
 from rostra.server.state.engine.normalize import is_worse
 from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.caller import Caller
+from rostra.wire.conventions.refusals import OF_NODE_MAX, TEXT_CHARS_MAX
 from rostra.wire.errors import Conflict, Denied, RostraError
+from rostra.wire.methods.mesh import REFUSALS_REPORT
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.caching.cache import Results
@@ -553,8 +556,7 @@ class AntiEntropy:
         self._scope = Scope()  # of the next round
         #: By service ID in lower case ("": the node): the steps that were refused when it was last compared, and why.
         self._refusals: dict[str, list[Refusal]] = {}
-        #: Set when `refusals` may have changed.
-        self.refusals_changed = asyncio.Event()
+        self.refusal_report = LeaderReport(REFUSALS_REPORT)
         self._retry_at: float | None = None  # monotonic; set while there are refusals
         self._postponed = Scope()  # waits for checks whose failure is in doubt, see `recovery.py`
         self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change number that the caller waits for
@@ -647,6 +649,12 @@ class AntiEntropy:
         for _, refused in sorted(self._refusals.items()):
             found += [one for one in refused if one.is_denied or isinstance(one.step.command, Register)][:1]
         return found
+
+    def refused_rows(self) -> list[tuple[str, str, str, str]]:
+        """Return (service ID, name, reason, state) of the refusals, truncated to the limits of a report."""
+        end = TEXT_CHARS_MAX
+        refusals = self.refusals()[:OF_NODE_MAX]
+        return [(one.step.token_of[:end], one.service_name[:end], one.reason[:end], one.state) for one in refusals]
 
     def refused_services(self) -> list[Refusal]:
         """Return the refusals to register an instance or its checks."""
@@ -863,7 +871,7 @@ class AntiEntropy:
             self._refused.pop(what, None)  # the write is no longer needed
         self._refusals |= refusals
         if before or refusals:
-            self.refusals_changed.set()
+            self.refusal_report.set(row[:3] for row in self.refused_rows())
 
     async def _report_failures(self, refusal: Refusal, ours: NodeView, catalog: NodeView) -> None:
         """Report the checks of a refused write that are worse than in the catalog.

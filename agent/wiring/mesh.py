@@ -10,7 +10,7 @@ from rostra.agent.config.tls import GRPC
 from rostra.agent.context import Agent
 from rostra.agent.envoy.ads_ports import AdsPorts
 from rostra.agent.envoy.monitoring.canary_stats import report_canary_stats
-from rostra.agent.envoy.monitoring.health import LeaderReport, report_problems
+from rostra.agent.envoy.monitoring.health import report_problems
 from rostra.agent.envoy.monitoring.key_sets import watch_key_sets
 from rostra.agent.envoy.monitoring.limit_stats import watch_limits
 from rostra.agent.envoy.monitoring.port_conflicts import report_port_conflicts
@@ -20,10 +20,10 @@ from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.denied_connections import close_denied_connections
 from rostra.agent.proxies.draining import Drainer
 from rostra.agent.proxies.sidecars import Sidecars
-from rostra.agent.proxies.site_trust_report import report_site_roots
 from rostra.agent.proxies.supervisor import find_processes, left_running
-from rostra.agent.proxies.trust_report import report_trust_bundles
+from rostra.agent.proxies.trust_report import report_site_roots, report_trust_bundles
 from rostra.agent.proxycfg.leaf_health import report_invalid_leaves
+from rostra.agent.registration.leader_report import LeaderReport
 from rostra.agent.reload import Reload
 from rostra.agent.settings.table import GRPC_PORT
 from rostra.agent.telemetry.loader import Telemetry
@@ -34,6 +34,7 @@ from rostra.agent.wiring.own_node import OwnNode
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import log as logging
 from rostra.wire.errors import Conflict
+from rostra.wire.methods.mesh import REFUSED_TRAFFIC_REPORT
 
 log = logging.get("agent")
 
@@ -91,7 +92,7 @@ def _start_tasks(tasks: Tasks, agent: Agent) -> None:
     tasks.supervise("denied connections of Envoy", partial(close_denied_connections, envoys))
     tasks.supervise("draining proxies", Drainer(envoys).run)
     tasks.start("try Envoy", envoys.try_program())
-    report = LeaderReport()
+    report = LeaderReport(REFUSED_TRAFFIC_REPORT)
     tasks.supervise("problems of Envoy", partial(report_problems, envoys, report))
     tasks.supervise("report problems of proxies", lambda: report.keep_sending(agent.servers))
     tasks.supervise("refusing sidecars", partial(report_refusing_sidecars, envoys))

@@ -45,7 +45,6 @@ from rostra.agent.handlers import Handlers
 from rostra.agent.own_address import AddressWatch
 from rostra.agent.proxies.maintenance import enforce_maintenance
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.registration.refusals import report_refusals
 from rostra.agent.registration.usage_report import UsageReport
 from rostra.agent.reload import Reload
 from rostra.agent.telemetry.metrics_dump import log_metrics_at_each
@@ -185,8 +184,8 @@ class RunningAgent:
         self.departure.sync = sync
         self.lifetime.stop_steps.append(("sync", sync.stop))
         self._report_usage(agent)
-        self._tasks.supervise("report refused registrations", partial(report_refusals, sync))
-        self._tasks.supervise("report host denies", partial(agent.proxies.host_denies.report, link))
+        self._tasks.supervise("report refused registrations", partial(sync.refusal_report.keep_sending, sync.servers))
+        self._tasks.supervise("report host denies", partial(agent.proxies.host_denies.report.keep_sending, link))
         self._tasks.supervise("maintenance without servers", partial(enforce_maintenance, agent.proxies, sync))
         self._tasks.supervise("report held check changes", partial(sync.local.held_changes.report, sync.servers))
         if agent.offline is not None:

@@ -6,8 +6,9 @@ All requests are forwarded to the leader, which keeps the reports in memory.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import TypeVar
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.host_deny import NAME_BYTES_MAX, parse_denies
@@ -18,10 +19,19 @@ from rostra.server.methods.refusals import Refusals, with_states
 from rostra.server.methods.refused_traffic import ProxyReports
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
-from rostra.server.rpc.method import Arguments, by_node_key, checked_by_handler, handle, method_table, text_in
+from rostra.server.rpc.method import (
+    Arguments,
+    MethodHandler,
+    by_node_key,
+    checked_by_handler,
+    handle,
+    method_table,
+    text_in,
+)
 from rostra.server.state.engine.lookups import Lookups
 from rostra.wire.caller import Caller
 from rostra.wire.conventions import refusals, refused_traffic
+from rostra.wire.methods import Method
 from rostra.wire.methods.mesh import (
     CANARY_REPORT,
     CANARY_STATS,
@@ -38,6 +48,8 @@ from rostra.wire.methods.mesh import (
     TrafficFilter,
 )
 
+_Rows = TypeVar("_Rows")
+
 
 def _service_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.service_read(text_in(args, "service", 255))
@@ -51,44 +63,41 @@ class ReportMethods:
         self._proxies = ProxyReports()
         self._denies = ReportedDenies()
         self.table = method_table(
-            handle(CANARY_REPORT, self.report_stats, by_node_key),
+            self._receiver(CANARY_REPORT, canary_stats.checked, self._stats.take),
             handle(CANARY_STATS, self.list_stats, _service_read),
-            handle(REFUSALS_REPORT, self.report_refusals, by_node_key),
+            self._receiver(REFUSALS_REPORT, refusals.checked, self._refusals.take),
             handle(REFUSALS_LIST, self.list_refusals, checked_by_handler),
-            handle(REFUSED_TRAFFIC_REPORT, self.report_proxies, by_node_key),
+            self._receiver(REFUSED_TRAFFIC_REPORT, refused_traffic.checked, self._proxies.take),
             handle(REFUSED_TRAFFIC_LIST, self.list_refused_traffic, checked_by_handler),
-            handle(HOST_DENIES_REPORT, self.report_denies, by_node_key),
+            self._receiver(HOST_DENIES_REPORT, parse_denies, self._denies.take),
             handle(HOST_DENIES_LIST, self.list_denies, checked_by_handler),
         )
 
-    async def report_stats(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
-        member = calling_node(self._node, peer, args)
-        rows = canary_stats.checked(args.get("rows"))
-        take = partial(self._stats.take, member["name"], rows, time.monotonic())
-        await self._node.forwarder.call(CANARY_REPORT, NodeReport(**member, rows=rows), caller, take, timeout_s=2.0)
+    def _receiver(
+        self,
+        method: Method[NodeReport, None],
+        checked: Callable[[object], _Rows],
+        take: Callable[[str, _Rows, float], None],
+    ) -> tuple[str, MethodHandler]:
+        """Return the handler of a node's report. `checked` validates the rows, and the leader gives them to `take`."""
+
+        async def receive(peer: Peer, args: NodeReport, caller: Caller | None) -> None:
+            member = calling_node(self._node, peer, args)
+            keep = partial(take, member["name"], checked(args.get("rows")), time.monotonic())
+            report = NodeReport(**member, rows=args["rows"])
+            await self._node.forwarder.call(method, report, caller, keep, timeout_s=2.0)
+
+        return handle(method, receive, by_node_key)
 
     async def list_stats(self, peer: Peer, args: ServiceName, caller: Caller | None) -> Sequence[canary_stats.Row]:
         show = partial(self._stats.of, text_in(args, "service", 255), time.monotonic())
         return await self._node.forwarder.call(CANARY_STATS, args, caller, show, timeout_s=2.0)
-
-    async def report_refusals(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
-        member = calling_node(self._node, peer, args)
-        rows = refusals.checked(args.get("rows"))
-        take = partial(self._refusals.take, member["name"], rows, time.monotonic())
-        await self._node.forwarder.call(REFUSALS_REPORT, NodeReport(**member, rows=rows), caller, take, timeout_s=2.0)
 
     async def list_refusals(self, peer: Peer, args: ServiceName, caller: Caller | None) -> Sequence[tuple[str, ...]]:
         service = "" if args.get("service") == "" else text_in(args, "service", refusals.TEXT_CHARS_MAX)
         show = partial(self._refusals.listed, self._node.can(caller), service, time.monotonic())
         rows = await self._node.forwarder.call(REFUSALS_LIST, args, caller, show, timeout_s=2.0)
         return await self._node.read(partial(with_states, rows))
-
-    async def report_proxies(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
-        member = calling_node(self._node, peer, args)
-        rows = refused_traffic.checked(args.get("rows"))
-        take = partial(self._proxies.take, member["name"], rows, time.monotonic())
-        report = NodeReport(**member, rows=rows)
-        await self._node.forwarder.call(REFUSED_TRAFFIC_REPORT, report, caller, take, timeout_s=2.0)
 
     async def list_refused_traffic(self, peer: Peer, args: TrafficFilter, caller: Caller | None) -> RefusedTraffic:
         is_unfiltered = args.get("unfiltered") is True and (peer.local or peer.role == "server")
@@ -99,12 +108,6 @@ class ReportMethods:
 
         asked = TrafficFilter(unfiltered=is_unfiltered)
         return await self._node.forwarder.call(REFUSED_TRAFFIC_LIST, asked, caller, show, timeout_s=2.0)
-
-    async def report_denies(self, peer: Peer, args: NodeReport, caller: Caller | None) -> None:
-        member = calling_node(self._node, peer, args)
-        take = partial(self._denies.take, member["name"], parse_denies(args.get("rows")), time.monotonic())
-        report = NodeReport(**member, rows=args["rows"])
-        await self._node.forwarder.call(HOST_DENIES_REPORT, report, caller, take, timeout_s=2.0)
 
     async def list_denies(self, peer: Peer, args: ServicePair, caller: Caller | None) -> Sequence[tuple[str, str, str]]:
         source = "" if args.get("source") == "" else text_in(args, "source", NAME_BYTES_MAX)

@@ -8,7 +8,6 @@ warning would take the instance out of the mesh, although the proxy still serves
 
 from __future__ import annotations
 
-import asyncio
 import re
 import time
 from collections.abc import Iterator
@@ -16,13 +15,13 @@ from contextlib import suppress
 
 from rostra.acl.host_deny import HostDeny
 from rostra.acl.intention import ANY
-from rostra.agent.cluster.interface import Servers
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.definitions.proxy_support import ProxySettings, Report
 from rostra.agent.envoy.admin import ADMIN_SOCKET
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.supervision.succession import builtin_name, envoy_name, reload_problems
 from rostra.agent.proxycfg.leaf_health import leaf_problem
+from rostra.agent.registration.leader_report import LeaderReport
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds.traffic import Traffic
 from rostra.connect_proxy.gateway.snapshot import SITE, GatewaySnapshot
@@ -33,15 +32,11 @@ from rostra.mesh.proxy_limits import CANCELLATIONS
 from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.slices import next_slice
-from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import log as _log
 from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.server.state.engine.rows import ServiceRow
 from rostra.wire.conventions import refused_traffic
-from rostra.wire.conventions.refusals import REPORT_EVERY_S
 from rostra.wire.conventions.refused_traffic import REFUSES_ALL, REFUSES_SOME, WARNING, Row, describes_refusal
-from rostra.wire.errors import RostraError
-from rostra.wire.methods.mesh import REFUSED_TRAFFIC_REPORT
 from rostra.wire.values.durations import SECOND
 
 LOOK_S = 1.0
@@ -178,28 +173,6 @@ def certificate_ends(envoys: Envoys, proxy_id: str) -> Iterator[tuple[str, float
             yield name.replace(":", "/", 1).lower(), ends
 
 
-class LeaderReport:
-    """The problems of this host's proxies, as the leader is to list them."""
-
-    def __init__(self) -> None:
-        self._rows: list[Row] = []
-        self._has_changed = asyncio.Event()
-
-    def set(self, rows: list[Row]) -> None:
-        rows = sorted(rows, key=lambda row: (row[2] == WARNING, row))[: refused_traffic.OF_NODE_MAX]
-        if rows != self._rows:
-            self._rows = rows
-            self._has_changed.set()
-
-    async def keep_sending(self, servers: Servers) -> None:
-        """Send each change, and repeat the report while there are problems. Runs until cancelled."""
-        while True:
-            await wait_at_most(REPORT_EVERY_S if self._rows else None, self._has_changed.wait())
-            self._has_changed.clear()
-            with suppress(RostraError):  # an older server, or no leader: the previous report expires by itself
-                await servers.call(REFUSED_TRAFFIC_REPORT, {"rows": self._rows})
-
-
 async def report_problems(envoys: Envoys, report: LeaderReport) -> None:
     """Poll the proxies until cancelled, and put each lasting problem into `report`.
 
@@ -228,7 +201,8 @@ async def report_problems(envoys: Envoys, report: LeaderReport) -> None:
                 # Only a warning, because any outside client can cause it.
                 lasting += envoys.reached_limits.problems_of(service_of(row), [CANCELLATIONS])
                 rows += _reported(envoys, row, problems, lasting)
-        report.set(rows)
+        rows.sort(key=lambda row: (row[2] == WARNING, row))
+        report.set(rows[: refused_traffic.OF_NODE_MAX])
 
 
 def _problems_and_notes(envoys: Envoys, row: ServiceRow) -> tuple[list[str], list[str]]:
