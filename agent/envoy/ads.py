@@ -318,7 +318,7 @@ async def resources_of(envoys: Envoys, proxy_id: str) -> Json:
     if feed is None:
         raise NotFound(f"no sidecar or gateway {proxy_id} is registered with this agent")
     if (compiled := feed.proxies[proxy_id].compiled) is None:
-        raise Timeout("; ".join(feed.refusals(proxy_id)))
+        raise Timeout("; ".join(one.text for one in feed.refusals(proxy_id)))
     return await asyncio.to_thread(dump, compiled)
 
 

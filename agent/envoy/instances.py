@@ -54,6 +54,7 @@ from rostra.runtime.observability.metrics import Histogram, Metrics
 from rostra.server.state.engine.rows import ServiceRow
 from rostra.server.state.mesh.ca import Roots
 from rostra.wire.caller import Caller
+from rostra.wire.conventions.refused_traffic import Problem
 from rostra.wire.errors import RostraError
 
 if TYPE_CHECKING:
@@ -147,10 +148,8 @@ class Envoys:
     lack: str = ""
     #: By proxy ID: why the agent cannot open the proxy's Prometheus listener.
     page_problems: dict[str, str] = field(default_factory=dict)
-    #: By proxy ID and jwt-provider: why Envoy cannot fetch the provider's keys, or "".
-    key_set_problems: dict[str, dict[str, str]] = field(default_factory=dict)
     #: By proxy ID: why its scripts or authorization servers fail.
-    extension_problems: dict[str, list[str]] = field(default_factory=dict)
+    extension_problems: dict[str, list[Problem]] = field(default_factory=dict)
     #: By proxy ID: its ports on which another process listens too.
     port_conflicts: dict[str, list[str]] = field(default_factory=dict)
     probe_errors: dict[str, str] = field(default_factory=dict)

@@ -165,7 +165,7 @@ class Move:
             unbound = {key[1] for key, one in feed.session.refused.items() if "cannot bind" in one.reason}
             if {its for kind, its in fed.compiled.resources if kind == LISTENERS} <= active | unbound:
                 return ""
-        return "; ".join(feed.refusals(self._id)) or "it lacks a listener"
+        return "; ".join(one.text for one in feed.refusals(self._id)) or "it lacks a listener"
 
     async def _is_idle(self, name: str) -> bool:
         """Return whether all connections of an Envoy belong to other proxies."""

@@ -9,8 +9,9 @@ import time
 from collections.abc import Collection
 
 from rostra.mesh.fields import Json
-from rostra.mesh.proxy_limits import OF_CAPACITY, Limit
+from rostra.mesh.proxy_limits import Limit
 from rostra.runtime.observability import log as _log
+from rostra.wire.conventions.refused_traffic import Problem
 
 REMEMBERED_S = 300.0
 #: Beyond this many, the oldest are forgotten.
@@ -43,10 +44,11 @@ class ReachedLimits:
             if its == service.lower()
         ]
 
-    def problems_of(self, service: str, limits: Collection[Limit] = OF_CAPACITY) -> list[str]:
-        """Return a message for each of `limits` that was reached: by default, those that an operator has to raise."""
+    def problems_of(self, service: str, limits: Collection[Limit], effect: str) -> list[Problem]:
+        """Return a problem with this effect for each of `limits` that was reached."""
         names = {limit.name for limit in limits}
-        return sorted(f"{one['Reason']}; {one['Fix']}" for one in self.of(service) if one["Limit"] in names)
+        reached = (one for one in self.of(service) if one["Limit"] in names)
+        return sorted(Problem(f"{one['Reason']}; {one['Fix']}", effect) for one in reached)
 
     def _expire(self) -> None:
         expired_at = time.monotonic() - REMEMBERED_S

@@ -37,6 +37,7 @@ from rostra.mesh.gateways import MESH, TERMINATING
 from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.server.state.mesh.authority import Holder
+from rostra.wire.conventions.refused_traffic import REFUSES_ALL, REFUSES_SOME, WARNING, Problem
 
 #: How long a shared Envoy's first response waits for its slowest proxy. That response lets a successor take over.
 ALL_KNOWN_S = 10.0
@@ -241,13 +242,13 @@ class Feed:
         fed = self.all_proxies[proxy_id]
         return fed.view is not None and fed.view is fed.followed.view and self.session.has_all(*KINDS)
 
-    def refusals(self, proxy_id: str) -> Iterator[str]:
-        """Yield a message for each part of the proxy's configuration that is not in effect."""
+    def refusals(self, proxy_id: str) -> Iterator[Problem]:
+        """Yield a problem for each part of the proxy's configuration that is not in effect."""
         fed = self.all_proxies[proxy_id]
         if problem := self.configs.revocations.closed.get(proxy_id):
-            yield str(problem)
+            yield Problem(str(problem), REFUSES_ALL)
         elif fed.view is None or fed.followed.failure:
-            yield f"the proxy has no configuration: {fed.followed.why_not_yet()}"
+            yield Problem(f"the proxy has no configuration: {fed.followed.why_not_yet()}", REFUSES_SOME)
         applied = fed.compiled.extensions if fed.compiled else ()
         tested = {one.cluster: one.extension for one in applied if not one.extension.authorizer}
         for (kind, name), why in sorted(self._refused(fed).items()):
@@ -255,15 +256,17 @@ class Feed:
                 yield scripts.load_problem(tested[name], why)
             elif parts := self.rejections.parts_of((kind, name)):
                 for part in parts[:PARTS_SHOWN_MAX]:
-                    effect = "the new process waits" if self.is_held else part.effect
-                    yield f"Envoy rejected {part.name}, so {effect}: {part.reason}"
+                    result = "the new process waits" if self.is_held else part.effect
+                    effect = REFUSES_SOME if part.refuses and not self.is_held else WARNING
+                    yield Problem(f"Envoy rejected {part.name}, so {result}: {part.reason}", effect)
             else:
                 source = fed.compiled.sources.get((kind, name)) if fed.compiled else None
                 advice = f". Check {source}" if source else ""
-                yield f"Envoy rejected the {kind.removesuffix('s')} {name.removeprefix(fed.scope)}: {why}{advice}"
+                resource = f"{kind.removesuffix('s')} {name.removeprefix(fed.scope)}"
+                yield Problem(f"Envoy rejected the {resource}: {why}{advice}")
         if self.refuses_traffic(proxy_id):
-            yield "the affected traffic is refused until you correct what Envoy has rejected"
-        yield from fed.files.problems()
+            yield Problem("the affected traffic is refused until you correct what Envoy has rejected", REFUSES_SOME)
+        yield from map(Problem, fed.files.problems())
         yield from dict.fromkeys(fed.compiled.problems if fed.compiled else ())
 
     def refuses_traffic(self, proxy_id: str) -> bool:

@@ -11,6 +11,7 @@ from rostra.agent.proxycfg.snapshots import ProxyConfigs, Resolved
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.xds.traffic import Traffic
 from rostra.wire.conventions.link_routing import dials_out
+from rostra.wire.conventions.refused_traffic import Problem
 
 
 class EnvoyMeshGateway(EnvoyProxy):
@@ -52,6 +53,6 @@ class EnvoyMeshGateway(EnvoyProxy):
         destinations = gateway.snapshot.destinations.values() if gateway.snapshot else ()
         if name := next((one.service for one in destinations if one.stale), ""):
             problems += (f"CloseStaleConnections of {name} has no effect in Envoy: let the agent run this gateway",)
-        traffic = Traffic(self.row.kind, own, problems=problems, mesh_gateway=gateway.snapshot)
+        traffic = Traffic(self.row.kind, own, problems=tuple(map(Problem, problems)), mesh_gateway=gateway.snapshot)
         traffic = traffic._replace(keeps_earlier_listeners=self.setting.keeps_earlier_listeners)
         return Resolved(gateway.config, [], True, traffic)

@@ -70,6 +70,7 @@ from rostra.server.state.engine.rows import IntentionRow, read_row
 from rostra.server.state.mesh.authority import Holder
 from rostra.server.state.mesh.config_entry import ConfigEntries, ProxyEntries
 from rostra.server.state.mesh.intention import Intentions, IntentionsFor
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import MILLISECOND
@@ -158,7 +159,7 @@ class EnvoyProxy(FollowedProxy):
         self.view: View | None = None
         self._of_own = WatchSet(owner.results, self._changed, token=self.token)
         self._own = Inbound(self._destination, {}, (), {})
-        self._problems: list[str] = []
+        self._problems: list[Problem] = []
         self._chains: dict[tuple[str, str, Options], tuple[Source, Json]] = {}
         self._linked: dict[str, Callable[[], None]] = {}  # by service: stops following its leaf
         self._instances: dict[tuple[str, Address | None], _Instances] = {}
@@ -271,9 +272,9 @@ class EnvoyProxy(FollowedProxy):
             upstreams = (one | {"mesh_gateway": gateway} for one in self._of_ingress())
             traffic = traffic._replace(binds=self._binds(config), outbound=self._outbound(upstreams, here, sites))
         if kind != SIDECAR and not self._own.entry(kind):
-            self._problems.append(f"it leads nowhere: write the entry {kind}/{self.row.name}")
+            self._warn(f"it leads nowhere: write the entry {kind}/{self.row.name}")
         traffic = traffic._replace(
-            problems=(*self._problems, *sites.problems),
+            problems=(*self._problems, *map(Problem, sites.problems)),
             connections_log=self.setting.connections_log,
             unknown_keys_log=self.setting.unknown_keys_log,
             allows_resets=self.setting.allows_resets,
@@ -292,7 +293,7 @@ class EnvoyProxy(FollowedProxy):
         config = proxy_config.usable(table, holder.get("config"))
         for key in [] if self.setting.takes_hatches else list(filter(proxy_config.is_escape_hatch, config)):
             if not self._owner.takes_hatches:  # otherwise the sidecar is moving to its own Envoy
-                self._problems.append(HATCH_IS_OFF.format(key))
+                self._warn(HATCH_IS_OFF.format(key))
             del config[key]
         return config
 
@@ -353,11 +354,11 @@ class EnvoyProxy(FollowedProxy):
             port = path.get("listener_port")
             rows = (one.row for one in self._owner.local.services.values())
             if not port or "path" not in path:
-                self._problems.append("an exposed path needs a Path and a ListenerPort")
+                self._warn("an exposed path needs a Path and a ListenerPort")
             elif not is_registered and path.get("local_path_port") not in (None, proxy.get("local_service_port")):
-                self._problems.append(f"{path['path']} is not exposed: only a registration may name another local port")
+                self._warn(f"{path['path']} is not exposed: only a registration may name another local port")
             elif not self.setting.is_whole and any(port == taken for row in rows for _, taken in ports_of(row)):
-                self._problems.append(f"{path['path']} is not exposed: a service of this host has the port {port}")
+                self._warn(f"{path['path']} is not exposed: a service of this host has the port {port}")
             else:
                 yield path
 
@@ -376,8 +377,11 @@ class EnvoyProxy(FollowedProxy):
         # The listener of an exposed path accepts every source address, and may not be bound yet.
         proxies = (proxy, *(one.row.proxy or {} for one in local.services.values()))
         reserved = {path.get("listener_port", 0) for one in proxies for path in one.get("expose", {}).get("paths", ())}
-        paths = local.exposed_checks.expose(self, host, self._checks, reserved, self._problems.append)
+        paths = local.exposed_checks.expose(self, host, self._checks, reserved, self._warn)
         return [path | {"sources": sources} for path in paths]
+
+    def _warn(self, text: str) -> None:
+        self._problems.append(Problem(text))
 
     def _checks_of_service(self) -> list[CheckSpec]:
         """Return the checks of the service that this proxy represents.
@@ -419,7 +423,7 @@ class EnvoyProxy(FollowedProxy):
         is_closed = "MeshDestinationsOnly" in self._own.entries.get(("mesh", "mesh"), {}).get("TransparentProxy", {})
         for name in sorted(destinations_in(watched).keys() - destinations.keys()):
             if not is_closed and not decide(own, name, rules, self._owner.default_allow).allowed:
-                self._problems.append(f"the deny of calls to {name} has no effect: list it in a terminating gateway")
+                self._warn(f"the deny of calls to {name} has no effect: list it in a terminating gateway")
         allowed = list({name.lower(): name for name in (*allowed, *destinations)}.values())  # gateways deny these
         known |= {name.lower(): name for name in destinations}
         local = (one for one in upstreams if one.get("datacenter") in (None, self._owner.datacenter))
@@ -429,10 +433,10 @@ class EnvoyProxy(FollowedProxy):
         taken = Counter(map(virtual_address, listed | named | known.keys()))
         for i, one in enumerate(found):
             if taken[address := virtual_address(one["destination_name"])] > 1:
-                self._problems.append(f"{one['destination_name']} shares {address} with another service: rename one")
+                self._warn(f"{one['destination_name']} shares {address} with another service: rename one")
             elif one.get("datacenter") in (None, self._owner.datacenter):
                 found[i] = one | {"virtual": address}
-        return [*found, *upstreams_by_address(found, destinations, self._problems.append)]
+        return [*found, *upstreams_by_address(found, destinations, self._warn)]
 
     def _authorizers(self) -> Iterator[Json]:
         """Yield an upstream without a listener for each service that `builtin/ext-authz` calls."""
@@ -458,7 +462,7 @@ class EnvoyProxy(FollowedProxy):
             try:
                 chain = chain if previous == source else source.chain(options)
             except BadRequest as error:
-                self._problems.append(f"the upstream {name} is closed: {error.message}")
+                self._problems.append(Problem(f"the upstream {name} is closed: {error.message}", REFUSES_SOME))
                 continue
             self._chains[name, variant, options] = source, chain
             if subset := given.get("address_subset"):
@@ -520,7 +524,7 @@ class EnvoyProxy(FollowedProxy):
     def _few(self, names: Iterable[str]) -> list[str]:
         found = sorted(filter(can_be_service, names))
         if len(found) > UPSTREAMS_MAX:
-            self._problems.append(f"it reaches only the first {UPSTREAMS_MAX} of {len(found)} services: name them")
+            self._warn(f"it reaches only the first {UPSTREAMS_MAX} of {len(found)} services: name them")
         return found[:UPSTREAMS_MAX]
 
     # -- gateways -------------------------------------------------------------------------------------------------
@@ -555,7 +559,8 @@ class EnvoyProxy(FollowedProxy):
         leaves = self._owner.leaves
         for name in list(links):
             if reason := self._cannot_link(name):
-                self._problems.append(f"{name} is closed, because {reason}: grant the token that permission")
+                text = f"{name} is closed, because {reason}: grant the token that permission"
+                self._problems.append(Problem(text, REFUSES_SOME))
                 del links[name]
         self._follow_leaves(links)
         of_gateway = {"max_request_headers_kb": config.get("max_request_headers_kb")}
@@ -567,9 +572,8 @@ class EnvoyProxy(FollowedProxy):
                     inbound, as_given(leaf), link, *envoy_endpoints.of_linked(self._of_entries, inbound, self._rule)
                 )
             elif error := leaves.failure(name, token=self.token):
-                self._problems.append(
-                    f"{name} is closed because it has no leaf certificate: {self.named(error).message}"
-                )
+                text = f"{name} is closed because it has no leaf certificate: {self.named(error).message}"
+                self._problems.append(Problem(text, REFUSES_SOME))
             elif self.view is None:  # else an Envoy that outlived the agent would briefly lose the service
                 self._of_entries.lacks()
 

@@ -90,6 +90,7 @@ from rostra.server.state.mesh.authority import Holder
 from rostra.server.state.mesh.ca import Roots
 from rostra.server.state.mesh.config_entry import ConfigEntries
 from rostra.server.state.mesh.intention import IntentionsFor
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.conventions.serving import DEFAULT_RULE, MeshRule
 from rostra.wire.errors import BadRequest, Denied, Internal, NotFound, RostraError, Timeout
 
@@ -145,7 +146,7 @@ class Resolved(NamedTuple):
     placement: Placement = {}
     public_handover: str = ""
     #: Why targets at other sites cannot be reached. See `sites.py`.
-    problems: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
     settings: ProxySettings | None = None
     tls: Json = {}  # of the `mesh` entry
     blocked: tuple[str, ...] = ()  # see `Sites`
@@ -260,7 +261,7 @@ class FollowedProxy:
         return self._resolved.public_refusal if self._resolved else ""
 
     @property
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[Problem, ...]:
         """Return why listeners of the built-in proxy are closed, or cannot reach other sites."""
         return self._resolved.problems if self._resolved else ()
 
@@ -371,13 +372,13 @@ class FollowedProxy:
         resolved = within_size_limit(resolved)
         whole = Resolved(config, resolved, public.builtin_listens, None, self._telemetry(), placement, public.order)
         tls = entries_in(self._of_entries.rows_if_any(ConfigEntries(*MESH_KEY))).get(MESH_KEY, {}).get("TLS", {})
-        problems = (*sites.problems, *(tls_problems(tls) if resolved or public.builtin_listens else ()))
+        warnings = (*sites.problems, *(tls_problems(tls) if resolved or public.builtin_listens else ()))
         # In the step RELEASED, new connections already go to Envoy, so callers do not notice the refusal.
         reported = {refusal for step, refusal in refusals if refusal and step is not Step.RELEASED}
         protected = (bind_of(one) for one in upstreams_of(proxy) if protective_extension(proxy, one))
         return whole._replace(
             protected=tuple(filter(None, protected))[:UPSTREAMS_MAX],
-            problems=(*sorted(reported), *problems),
+            problems=(*(Problem(text, REFUSES_SOME) for text in sorted(reported)), *map(Problem, warnings)),
             settings=settings,
             tls=tls,
             blocked=tuple(sites.blocked),

@@ -14,7 +14,13 @@ from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import PROXIES
-from rostra.agent.envoy.monitoring.health import certificate_ends, gateway_snapshot, leaf_of, problems_of
+from rostra.agent.envoy.monitoring.health import (
+    certificate_ends,
+    gateway_snapshot,
+    key_set_problems,
+    leaf_of,
+    problems_of,
+)
 from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.runtime.observability import conditions, log_queue
@@ -116,7 +122,7 @@ async def measure_host(agent: Agent, found: Metrics) -> None:
             labels = {"proxy": service.row.id}
             leaf = leaf_of(agent.envoys, service.row.id)
             found.gauge("mesh.proxy.problems", len(list(problems_of(agent.envoys, service.row.id))), labels)
-            for name, problem in agent.envoys.key_set_problems.get(service.row.id, {}).items():
+            for name, problem in key_set_problems(agent.envoys, service.row.id).items():
                 found.gauge("mesh.proxy.jwks.failing", int(bool(problem)), labels | {"provider": name})
             for name, ends in certificate_ends(agent.envoys, service.row.id):
                 found.gauge("mesh.gateway.cert.expiry", ends - time.time(), labels | {"certificate": name})

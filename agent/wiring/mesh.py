@@ -11,7 +11,6 @@ from rostra.agent.context import Agent
 from rostra.agent.envoy.ads_ports import AdsPorts
 from rostra.agent.envoy.monitoring.canary_stats import report_canary_stats
 from rostra.agent.envoy.monitoring.health import report_problems
-from rostra.agent.envoy.monitoring.key_sets import watch_key_sets
 from rostra.agent.envoy.monitoring.limit_stats import watch_limits
 from rostra.agent.envoy.monitoring.port_conflicts import report_port_conflicts
 from rostra.agent.envoy.monitoring.probe_errors import report_probe_errors
@@ -100,7 +99,6 @@ def _start_tasks(tasks: Tasks, agent: Agent) -> None:
     tasks.supervise("errors of application probes", partial(report_probe_errors, envoys))
     tasks.supervise("limits of Envoy", partial(watch_limits, envoys))
     tasks.supervise("validity of leaves", partial(report_invalid_leaves, envoys.configs))
-    tasks.supervise("key sets of Envoy", partial(watch_key_sets, envoys))
     tasks.supervise("canary stats of Envoy", partial(report_canary_stats, envoys, agent))
     tasks.supervise("pages of the proxies", partial(serve_proxy_metrics, envoys))
     tasks.supervise("bundles of the mesh", lambda: report_trust_bundles(agent))

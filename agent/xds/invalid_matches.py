@@ -11,8 +11,9 @@ from rostra.acl.permission import HttpIntention
 from rostra.agent.xds.shapes import Compiled, some
 from rostra.mesh import expressions
 from rostra.mesh.fields import Json
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 
-REFUSES = "the route refuses the requests that it might match"
+REFUSES = Problem("the route refuses the requests that it might match", REFUSES_SOME)
 _NO_REQUEST = {"Header": ({"Name": ":method", "Present": True, "Invert": True},)}
 
 
@@ -25,17 +26,18 @@ def errors_in(match: Json) -> dict[tuple[str, int], str]:
     return {at: error for at, expression in found.items() if expression and (error := expressions.error_in(expression))}
 
 
-def report(compiled: Compiled, match: Json, where: str, effect: str) -> bool:
+def report(compiled: Compiled, match: Json, where: str, result: Problem) -> bool:
     """Add a problem for each error in the HTTP match at `where`, and return whether there is one."""
     errors = errors_in(match)
     for (name, i), error in errors.items():
         field = name if name == "PathRegex" else f"{name}[{i}].Regex"
-        compiled.problems.append(problem(f"{where}.{field}", error, effect))
+        compiled.problems.append(problem(f"{where}.{field}", error, result))
     return bool(errors)
 
 
-def problem(field: str, error: str, effect: str) -> str:
-    return f"{field}: {error}. Until this is corrected, {effect}"
+def problem(field: str, error: str, result: Problem) -> Problem:
+    """Return the problem of an invalid field. `result` says what happens to the traffic meanwhile."""
+    return Problem(f"{field}: {error}. Until this is corrected, {result.text}", result.effect)
 
 
 def widened(match: Json) -> Json:
@@ -58,7 +60,7 @@ def of_intention(compiled: Compiled, intention: HttpIntention) -> HttpIntention:
         is_deny = permission["Action"] == "deny"
         where = f"service-intentions/{intention.destination}: source {source}: Permissions[{i}].HTTP"
         effect = "denies the requests that it might match" if is_deny else "allows nothing"
-        if report(compiled, match, where, f"the permission {effect}"):
+        if report(compiled, match, where, Problem(f"the permission {effect}", REFUSES_SOME)):
             match = widened(match) if is_deny else _NO_REQUEST
         permissions.append(permission | {"HTTP": match})
     return intention._replace(permissions=tuple(permissions))

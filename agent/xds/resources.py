@@ -20,6 +20,7 @@ from rostra.connect_proxy.snapshot import Address, ProxySnapshot
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, INGRESS, TERMINATING
 from rostra.runtime.observability.tracebacks import describe
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 
 #: A part's name, the function that adds its resources, and that function's arguments.
 _Part = tuple[str, Callable[..., object], tuple[object, ...]]
@@ -60,7 +61,7 @@ class Compiler:
             own = own._replace(connections_log=traffic.connections_log, proxy_id=s.proxy_id)
         if is_observed := any(traffic.telemetry):
             own = own._replace(telemetry=traffic.telemetry, records=traffic.records, proxy_id=s.proxy_id)
-        whole = Compiled(own, problems=[*traffic.problems, *switchover.unapplied(traffic)])
+        whole = Compiled(own, problems=[*traffic.problems, *map(Problem, switchover.unapplied(traffic))])
         before = self._parts
         self._parts = {}
         extensions = Extensions.of(traffic)
@@ -79,11 +80,10 @@ class Compiler:
                     if is_observed:
                         telemetry.observe(compiled, traffic.kind in (INGRESS, API))
                 except Exception as error:  # an upstream's entries are untrusted, and must not block a deny
-                    compiled = Compiled(
-                        own, problems=[f"{name} cannot be configured, and is closed: {describe(error)}"]
-                    )
+                    text = f"{name} cannot be configured, and is closed: {describe(error)}"
+                    compiled = Compiled(own, problems=[Problem(text, REFUSES_SOME)])
                     if add is sidecar.add_public:
-                        compiled.public_refusal = compiled.problems[0]
+                        compiled.public_refusal = text
             self._parts[name] = (given, extensions), compiled
             is_closed = compiled.addresses & traffic.released if add in _UPSTREAMS else traffic.refuses_inbound
             if drains or compiled.drains or is_closed:

@@ -21,6 +21,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import Extension
 from rostra.mesh.kinds.telemetry import Policy
 from rostra.runtime.network.listeners import implies_ipv4
+from rostra.wire.conventions.refused_traffic import Problem
 from rostra.wire.values.durations import MILLISECOND, SECOND
 
 KINDS = ("secrets", "clusters", "endpoints", "extensions", "listeners", "routes")
@@ -140,7 +141,7 @@ class Compiled:
 
     own: Own
     resources: dict[Key, Json] = field(default_factory=dict)
-    problems: list[str] = field(default_factory=list)
+    problems: list[Problem] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     extensions: list[AppliedExtension] = field(default_factory=list)
     #: The problem that makes a sidecar's public listener refuse every call, or "".

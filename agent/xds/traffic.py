@@ -19,6 +19,7 @@ from rostra.mesh.entries import GLOBAL, EntryKey
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import API_GATEWAY, INBOUND, OUTBOUND, Extension, extensions_in
 from rostra.mesh.kinds.telemetry import Policy
+from rostra.wire.conventions.refused_traffic import Problem
 
 Entries = Mapping[EntryKey, Json]
 #: Healthy endpoints grouped by locality priority, nearest first. No group is empty.
@@ -182,7 +183,7 @@ class Traffic(NamedTuple):
     flow_log: str = ""  # see `Own`
     records: str = ""
     telemetry: Policy = Policy()
-    problems: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
     drains_public: bool = False  # the built-in proxy has taken that listener, and open connections need its routes
     shares_ports: bool = False  # see `Own`
     mesh_gateway: GatewaySnapshot | None = None

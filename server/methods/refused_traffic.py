@@ -6,6 +6,7 @@ the reports in memory. For a node without a report, such as an older agent, the 
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator
@@ -27,13 +28,19 @@ from rostra.wire.conventions.refused_traffic import (
     WARNING,
     WITHDRAWN,
     Row,
-    describes_refusal,
 )
 from rostra.wire.methods.mesh import RefusedTraffic
 
 #: ID prefixes of the critical checks that an agent gives to a proxy that serves nobody.
 _CRITICAL_CHECKS = ("_refusing:", "_closed:", "_leaf:")
 _SERVER_PROBLEM = "it has stopped or is unreachable, so its agent may fail every request"
+#: The two exceptions describe what would happen to a listener or a JWT that may not exist.
+_REFUSAL = re.compile(
+    r"(?<!required extension )(?<!other keys )\b(is|are|were) (closed|refused)\b|\bis denied\b|\bfails? closed\b"
+    r"|\brefuses (all|new|plain|every)\b|\brequests? gets? 50\d\b|\bhas no configuration\b|\bEnvoy is not running\b"
+    r"|\bthe (route refuses|permission denies|permission allows nothing|provider verifies no token)\b"
+    r"|\bcannot be reached: "
+)
 
 
 class _Found(NamedTuple):
@@ -100,6 +107,14 @@ def _of_proxy_checks(tables: Tables, node: str) -> Iterator[_Found]:
             continue
         problem = check.output[:TEXT_CHARS_MAX].replace("\n", "; ")
         yield _Found(node, check.id.partition(":")[2], check.service_name, effect, problem)
+
+
+def describes_refusal(problem: str) -> bool:
+    """Return whether the text of a proxy's check says that the proxy refuses traffic.
+
+    The wording decides only for a node without a report, because an older agent publishes nothing but this text.
+    """
+    return bool(_REFUSAL.search(problem))
 
 
 def _ordered(found: list[_Found]) -> list[_Found]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import re
+from typing import NamedTuple
 
 from rostra.wire.errors import BadRequest
 
@@ -20,22 +20,12 @@ SERVER_DOWN = "server-down"
 #: The proxy's ID, its service, the effect, and the problem.
 Row = tuple[str, str, str, str]
 
-#: The two exceptions describe what would happen to a listener or a JWT that may not exist.
-_REFUSAL = re.compile(
-    r"(?<!required extension )(?<!other keys )\b(is|are|were) (closed|refused)\b|\bis denied\b|\bfails? closed\b"
-    r"|\brefuses (all|new|plain|every)\b|\brequests? gets? 50\d\b|\bhas no configuration\b|\bEnvoy is not running\b"
-    r"|\bthe (route refuses|permission denies|permission allows nothing|provider verifies no token)\b"
-    r"|\bcannot be reached: "
-)
 
+class Problem(NamedTuple):
+    """A problem of a proxy that an operator has to fix. Its `effect` decides whether `rostra doctor` fails."""
 
-def describes_refusal(problem: str) -> bool:
-    """Return whether a problem of `rostra proxy status` says that the proxy refuses traffic.
-
-    The wording decides, because an older agent publishes only the text, in a check. So a new message about a rule or
-    listener that fails closed must say that it "is closed", "is denied" or "is refused".
-    """
-    return bool(_REFUSAL.search(problem))
+    text: str
+    effect: str = WARNING
 
 
 def checked(rows: object) -> tuple[Row, ...]:

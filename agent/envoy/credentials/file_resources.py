@@ -21,6 +21,7 @@ from rostra.agent.xds.session import Encoded, Session
 from rostra.agent.xds.shapes import EXTENSIONS, JWT_SUFFIX, SECRETS, Key
 from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.essential_threads import in_essential_thread
+from rostra.wire.conventions.refused_traffic import Problem
 
 
 class _Reference(NamedTuple):
@@ -127,8 +128,8 @@ class FileResources:
     def problems(self) -> list[str]:
         return sorted({watch.problem for one in self._resources.values() for watch in one.watches} - {""})
 
-    def key_problems(self) -> dict[str, str]:
-        """Return, by jwt-provider, why its keys cannot be fetched, or ""."""
+    def key_problems(self) -> dict[str, Problem | None]:
+        """Return, by jwt-provider, why its keys cannot be fetched, or None."""
         return {name: watch.problem for one in self._resources.values() for name, watch in one.key_watches.items()}
 
     def _follow_keys(self, key: Key, resources: Mapping[Key, Json], previous: _Resource | None) -> None:

@@ -28,6 +28,7 @@ from rostra.runtime.concurrency.tasks import Tasks, retry, wait_at_most
 from rostra.runtime.observability import log as _log
 from rostra.runtime.storage.background_writer import BackgroundWriter
 from rostra.runtime.storage.files import write_if_changed
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, WARNING, Problem
 
 #: The pause after a fetch before an unknown key causes another, and the longest pause after a failed fetch.
 REFETCH_S = 10.0
@@ -66,17 +67,15 @@ class KeyWatch:
         return self._fetched or ("" if self._has_connected else None)
 
     @property
-    def problem(self) -> str:
+    def problem(self) -> Problem | None:
         if not self._failure:
-            return ""
+            return None
         url = re.sub(r"(?<=//)[^/]*@|\?.*", "", self.source.url)  # without credentials
-        effect = "The last keys stay in use, and JWTs that are signed with other keys are refused"
+        result = "The last keys stay in use, and JWTs that are signed with other keys are refused"
         if not self.keys:
-            effect = "Its JWTs are refused" + " unless Envoy can fetch the keys itself" * (self.keys is None)
-        return (
-            f"the agent cannot fetch the keys of the jwt-provider {self.source.provider} from {url}: "
-            f"{self._failure}. {effect}"
-        )
+            result = "Its JWTs are refused" + " unless Envoy can fetch the keys itself" * (self.keys is None)
+        text = f"the agent cannot fetch the keys of the jwt-provider {self.source.provider} from {url}"
+        return Problem(f"{text}: {self._failure}. {result}", WARNING if self.keys else REFUSES_SOME)
 
     def configure(self, settings: FetchSettings, read_ca: Callable[[], Awaitable[str]] | None) -> None:
         """Set how to fetch. `read_ca` returns the content of the source's CA file, if it has one."""

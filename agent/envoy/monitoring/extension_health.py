@@ -22,6 +22,7 @@ from rostra.agent.xds.filters import scripts
 from rostra.agent.xds.shapes import CLUSTERS, AppliedExtension
 from rostra.connect_proxy.application_probe import listening_address
 from rostra.mesh.kinds.extensions import EXT_AUTHZ, INBOUND, Authorizer
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.errors import Timeout
 from rostra.wire.values.durations import SECOND
 
@@ -39,7 +40,7 @@ _COUNTERS = r"ext_authz\..*\.(ok|denied|error)$|\.lua_[0-9a-f]+\.(calls|failures
 
 
 class Failure(NamedTuple):
-    message: str
+    problem: Problem
     refuses_all: bool = False
 
 
@@ -91,10 +92,10 @@ class ExtensionHealth:
             if failure:
                 extension = filters[0].extension
                 refuses_all = failure.refuses_all and extension.listeners == INBOUND and extension.fails_closed
-                message = failure.message
+                problem = failure.problem
                 if extension.authorizer and extension.fails_closed:
-                    message += ". Meanwhile, calls are refused"
-                found.setdefault(proxy_id, []).append(Failure(message, refuses_all))
+                    problem = Problem(f"{problem.text}. Meanwhile, calls are refused", REFUSES_SOME)
+                found.setdefault(proxy_id, []).append(Failure(problem, refuses_all))
         return found
 
     async def _counters(self, envoy: str) -> Counter[str] | None:
@@ -112,16 +113,19 @@ class ExtensionHealth:
             if rejection and scripts.LOAD_ERROR in rejection.reason:
                 return Failure(scripts.load_problem(extension, rejection.reason), True)
             message = f"the {extension.listeners} script of builtin/lua raises errors, so requests get 500"
-            return Failure(f"{message}: see the log of Envoy", calls.worked_at == -math.inf) if is_failing else None
+            problem = Problem(f"{message}: see the log of Envoy", REFUSES_SOME)
+            return Failure(problem, calls.worked_at == -math.inf) if is_failing else None
         subject = f"{EXT_AUTHZ}: the authorization service {server.service or f'on port {server.port}'}"
         if not applied.has_endpoints:
-            return Failure(f"{subject} has no healthy instance", True)
+            return Failure(Problem(f"{subject} has no healthy instance"), True)
         # An Envoy that the agent does not run may have a loopback interface of its own.
-        if server.port and self.envoys.name_of(proxy_id) and (problem := await _test(server, calls)):
-            return Failure(f"{subject} {problem}: start or repair it", True)
+        if server.port and self.envoys.name_of(proxy_id) and (result := await _test(server, calls)):
+            return Failure(Problem(f"{subject} {result}: start or repair it"), True)
         if is_failing and server.service:
-            return Failure(f"{subject} fails every check: see its log, and whether intentions allow calling it")
-        return Failure(f"{subject} failed the latest checks: see its log") if is_failing else None
+            return Failure(
+                Problem(f"{subject} fails every check: see its log, and whether intentions allow calling it")
+            )
+        return Failure(Problem(f"{subject} failed the latest checks: see its log")) if is_failing else None
 
 
 def _totals(filters: list[AppliedExtension], counters: Counter[str]) -> tuple[int, int]:

@@ -28,7 +28,7 @@ from rostra.connect_proxy.gateway.snapshot import SITE, GatewaySnapshot
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH, TERMINATING
-from rostra.mesh.proxy_limits import CANCELLATIONS
+from rostra.mesh.proxy_limits import CANCELLATIONS, OF_CAPACITY
 from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.slices import next_slice
@@ -36,15 +36,16 @@ from rostra.runtime.observability import log as _log
 from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.server.state.engine.rows import ServiceRow
 from rostra.wire.conventions import refused_traffic
-from rostra.wire.conventions.refused_traffic import REFUSES_ALL, REFUSES_SOME, WARNING, Row, describes_refusal
+from rostra.wire.conventions.refused_traffic import REFUSES_ALL, REFUSES_SOME, WARNING, Problem, Row
 from rostra.wire.values.durations import SECOND
 
 LOOK_S = 1.0
 #: A problem seen in fewer polls is ignored: it is a start, a restart or a port handover.
 LOOKS_MIN = 5
 ALARM_S = 14 * 86400
+_WORST_FIRST = (REFUSES_ALL, REFUSES_SOME, WARNING)
 _UNREADABLE = re.compile("unable to read file|Invalid path|unable to add filesystem watch")
-_PAUSED = "it refuses new calls: it is in maintenance mode, and the catalog cannot be updated"
+_PAUSED = Problem("it refuses new calls: it is in maintenance mode, and the catalog cannot be updated", REFUSES_SOME)
 _EARLIER_ENVOY = (
     "its Envoy was started by a release before 0.7.0, so it can lose the last bytes of a TCP connection, and tries to"
     " connect for minutes. Reload rostra-proxies, or restart an Envoy that you start with a new bootstrap configuration"
@@ -57,14 +58,13 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     """Return a proxy's entry of `/v1/agent/connect/proxies`."""
     feed = envoys.feed_of(row.id)
     name = envoys.name_of(row.id)
-    fed = feed.proxies[row.id] if feed else None
     leaf = leaf_of(envoys, row.id)
     view = envoys.view_of(row.id)
     public = (view.snapshot.public if view else None) or envoys.configs.public_of(row.id)
     if (gateway := gateway_snapshot(envoys, row.id)) is not None:
         public = next(iter(gateway.listeners), None)
     problem = envoys.configs.revocations.problem_of(row.id)
-    unapplied = _unapplied(envoys, row)
+    problems = _all_problems(envoys, row)
     engines = {
         "builtin": envoys.runs_builtin(row.id),
         "envoy": name,
@@ -80,20 +80,13 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
         "PublicListener": {"Address": public.host, "Port": public.port} if public and public.port else None,
         "LeafValidBefore": show_time(leaf.valid_before_ms / 1000) if leaf else None,
         "TokenProblem": {"Reason": problem.reason, "Fix": problem.fix} if problem else None,
-        "Problems": _all_problems(envoys, row),
+        "Problems": [one.text for one in problems],
         "Authorizers": list(_authorizers(view.traffic)) if view else [],
         "Handovers": envoys.handover_notes(row.id),
-        "Notes": list(dict.fromkeys([*(fed.compiled.notes if fed and fed.compiled else ()), *unapplied.notes])),
+        "Notes": _notes(envoys, row, problems),
     }
     if envoys.local.contact.is_cut_off:
         status["Offline"] = True
-        status["Notes"] += envoys.local.port_warnings(row)
-    if row.id in envoys.configs.paused:
-        status["Notes"].append(_PAUSED)
-    if feed and feed.short_drain and str(feed.short_drain) not in status["Problems"]:
-        status["Notes"].append(str(feed.short_drain))
-    if feed and feed.keeps_earlier_listeners:
-        status["Notes"].append(_EARLIER_ENVOY)
     if reached := envoys.reached_limits.of(service_of(row)):
         status["LimitsReached"] = reached
     if invalid := leaf_problem(envoys.configs, row.id):
@@ -103,13 +96,37 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     return status | ({"MeshGateway": _routes_of(gateway)} if gateway else {})
 
 
-def _all_problems(envoys: Envoys, row: ServiceRow) -> list[str]:
-    outages = filter(None, envoys.key_set_problems.get(row.id, {}).values())
-    found = list(dict.fromkeys([*problems_of(envoys, row.id), *_expiring_certificates(envoys, row.id), *outages]))
+def _all_problems(envoys: Envoys, row: ServiceRow) -> list[Problem]:
+    expiring = map(Problem, _expiring_certificates(envoys, row.id))
+    outages = filter(None, key_set_problems(envoys, row.id).values())
+    found = list(dict.fromkeys([*problems_of(envoys, row.id), *expiring, *outages]))
     processes = [envoy_name(envoys.name_of(row.id))]
     if envoys.runs_builtin(row.id):
         processes += map(builtin_name, [row.id] if row.kind == MESH else [row.id, ""])
-    return found + reload_problems(*processes) + envoys.reached_limits.problems_of(service_of(row))
+    found += map(Problem, reload_problems(*processes))
+    return found + envoys.reached_limits.problems_of(service_of(row), OF_CAPACITY, REFUSES_SOME)
+
+
+def _notes(envoys: Envoys, row: ServiceRow, problems: list[Problem]) -> list[str]:
+    """Return what an operator should know about a proxy, besides its `problems`."""
+    feed = envoys.feed_of(row.id)
+    compiled = feed.proxies[row.id].compiled if feed else None
+    notes = list(dict.fromkeys([*(compiled.notes if compiled else ()), *_unapplied(envoys, row).notes]))
+    if envoys.local.contact.is_cut_off:
+        notes += envoys.local.port_warnings(row)
+    if row.id in envoys.configs.paused:
+        notes.append(_PAUSED.text)
+    if feed and feed.short_drain and Problem(str(feed.short_drain)) not in problems:
+        notes.append(str(feed.short_drain))
+    if feed and feed.keeps_earlier_listeners:
+        notes.append(_EARLIER_ENVOY)
+    return notes
+
+
+def key_set_problems(envoys: Envoys, proxy_id: str) -> dict[str, Problem | None]:
+    """Return, for each jwt-provider of a proxy in the agent's own Envoy, why its keys cannot be fetched, or None."""
+    feeds = [feed for feed in envoys.feeds if feed.name and proxy_id in feed.proxies]
+    return feeds[-1].proxies[proxy_id].files.key_problems() if feeds else {}
 
 
 def _authorizers(traffic: Traffic) -> Iterator[Json]:
@@ -188,47 +205,48 @@ async def report_problems(envoys: Envoys, report: LeaderReport) -> None:
             await next_slice()
             row = envoys.proxy(proxy_id)
             problems, notes = _problems_and_notes(envoys, row) if row else ([], [])
-            looks = {text: before.get(proxy_id, {}).get(text, 0) + 1 for text in problems + notes}
+            texts = [one.text for one in problems] + notes
+            looks = {text: before.get(proxy_id, {}).get(text, 0) + 1 for text in texts}
             seen |= {proxy_id: looks} if looks else {}
-            lasting = [text for text in problems if looks[text] >= LOOKS_MIN]
+            lasting = [one for one in problems if looks[one.text] >= LOOKS_MIN]
             if has_envoy:
                 for text in (text for text, count in looks.items() if count == LOOKS_MIN):
                     log.warn("proxy configuration is not fully applied", proxy=proxy_id, problem=text)
-                envoys.local.report_proxy_problem(proxy_id, "\n".join(lasting))
-            if looks.get(_PAUSED, 0) >= LOOKS_MIN:
+                envoys.local.report_proxy_problem(proxy_id, "\n".join(one.text for one in lasting))
+            if looks.get(_PAUSED.text, 0) >= LOOKS_MIN:
                 lasting.append(_PAUSED)
             if row and proxy_id not in envoys.local.drains.proxies:
                 # Only a warning, because any outside client can cause it.
-                lasting += envoys.reached_limits.problems_of(service_of(row), [CANCELLATIONS])
+                lasting += envoys.reached_limits.problems_of(service_of(row), [CANCELLATIONS], WARNING)
                 rows += _reported(envoys, row, problems, lasting)
         rows.sort(key=lambda row: (row[2] == WARNING, row))
         report.set(rows[: refused_traffic.OF_NODE_MAX])
 
 
-def _problems_and_notes(envoys: Envoys, row: ServiceRow) -> tuple[list[str], list[str]]:
+def _problems_and_notes(envoys: Envoys, row: ServiceRow) -> tuple[list[Problem], list[str]]:
+    if row.id in envoys.local.drains.proxies:  # nothing is left to fix
+        return [], []
+    problems = _all_problems(envoys, row)
     if envoys.is_needed.is_set():
-        status = status_of(envoys, row)
-        return status["Problems"], status["Notes"]
-    return _all_problems(envoys, row), [_PAUSED] if row.id in envoys.configs.paused else []
+        return problems, _notes(envoys, row, problems)
+    return problems, [_PAUSED.text] if row.id in envoys.configs.paused else []
 
 
-def _reported(envoys: Envoys, row: ServiceRow, problems: list[str], lasting: list[str]) -> list[Row]:
+def _reported(envoys: Envoys, row: ServiceRow, problems: list[Problem], lasting: list[Problem]) -> list[Row]:
     """Return the proxy's row for the leader, if it has one. A certain refusal is reported without delay."""
     feed = envoys.feed_of(row.id)
     if cause := _why_all_calls_are_refused(envoys, row):
-        effect = REFUSES_ALL
-        texts = [cause]
+        shown = [Problem(cause, REFUSES_ALL)]
     elif feed and feed.refuses_traffic(row.id):
-        effect = REFUSES_SOME
-        texts = problems
-    elif lasting:
-        effect = REFUSES_SOME if any(map(describes_refusal, lasting)) else WARNING
-        texts = lasting
+        shown = problems
     else:
+        shown = lasting
+    if not shown:
         return []
-    problem = "; ".join(sorted(texts, key=describes_refusal, reverse=True))
+    shown = sorted(shown, key=lambda one: _WORST_FIRST.index(one.effect))
+    text = "; ".join(one.text for one in shown)
     end = refused_traffic.TEXT_CHARS_MAX
-    return [(row.id[:end], service_of(row)[:end], effect, problem[:end])]
+    return [(row.id[:end], service_of(row)[:end], shown[0].effect, text[:end])]
 
 
 def _why_all_calls_are_refused(envoys: Envoys, row: ServiceRow) -> str:
@@ -241,41 +259,50 @@ def _why_all_calls_are_refused(envoys: Envoys, row: ServiceRow) -> str:
     return check.row.output if check else ""
 
 
-def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[str]:
-    """Yield a message for each problem of the proxy that an operator has to fix."""
+def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[Problem]:
+    """Yield each problem of the proxy that an operator has to fix."""
+    row = envoys.proxy(proxy_id)
     if problem := envoys.configs.revocations.problem_of(proxy_id):
-        yield str(problem)
+        yield Problem(str(problem), REFUSES_ALL)
     elif feed := envoys.feed_of(proxy_id):
         found = dict.fromkeys([*feed.refusals(proxy_id), *envoys.extension_problems.get(proxy_id, ())])
-        yield from (_with_user(envoys, proxy_id, text) for text in found)
-        yield from envoys.port_conflicts.get(proxy_id, ())
+        yield from (Problem(_with_user(envoys, proxy_id, one.text), one.effect) for one in found)
+        yield from map(Problem, envoys.port_conflicts.get(proxy_id, ()))
         if proxy_id in envoys.probe_errors:
-            yield envoys.probe_errors[proxy_id]
+            yield Problem(envoys.probe_errors[proxy_id])
         if feed.short_drain and feed.short_drain.remedy and envoys.configs.tcp_engine == "envoy":
-            yield str(feed.short_drain)
-    elif envoys.needs_envoy(proxy_id) and envoys.lack:
-        relayed = "its requests are relayed as TCP, without routes, limits or permissions"
-        relayed += ", and any listener with a required extension is closed"
-        if envoys.configs.tcp_engine == "envoy":
-            relayed = f"proxy.tcp_engine has no effect: the built-in proxy serves it, and {relayed}"
-        yield f"{envoys.lack}. Until then {relayed if envoys.runs_builtin(proxy_id) else 'it is closed'}"
+            yield Problem(str(feed.short_drain))
     elif envoys.needs_envoy(proxy_id):
-        yield "Envoy is not running or has not connected: see the log of the agent or of rostra-proxies.service"
-    elif (row := envoys.proxy(proxy_id)) and row.kind == MESH:
+        yield _of_missing_envoy(envoys, proxy_id)
+    elif row and row.kind == MESH:
         if row.port > 0:  # without a port, it is only an entry in the catalog
-            yield from _of_mesh_gateway(envoys, proxy_id)
-    elif row and row.kind != SIDECAR and not envoys.is_decided:
-        yield "no Envoy has connected for this gateway, and the agent still waits for the settings of its proxies"
+            yield from map(Problem, _of_mesh_gateway(envoys, proxy_id))
     elif row and row.kind != SIDECAR:
-        yield "no Envoy has connected for this gateway: start one with `rostra connect envoy`"
+        advice = ": start one with `rostra connect envoy`"
+        if not envoys.is_decided:
+            advice = ", and the agent still waits for the settings of its proxies"
+        yield Problem(f"no Envoy has connected for this gateway{advice}")
     if followed := envoys.configs.followed(proxy_id):
         yield from followed.problems
     if stalled := envoys.move_problem(proxy_id):
-        yield stalled
+        yield Problem(stalled)
     if proxy_id in envoys.page_problems:
-        yield envoys.page_problems[proxy_id]
-    if row := envoys.proxy(proxy_id):
-        yield from _unapplied(envoys, row).problems
+        yield Problem(envoys.page_problems[proxy_id])
+    if row:
+        yield from map(Problem, _unapplied(envoys, row).problems)
+
+
+def _of_missing_envoy(envoys: Envoys, proxy_id: str) -> Problem:
+    if not envoys.lack:
+        text = "Envoy is not running or has not connected: see the log of the agent or of rostra-proxies.service"
+        return Problem(text, REFUSES_SOME)
+    if not envoys.runs_builtin(proxy_id):
+        return Problem(f"{envoys.lack}. Until then it is closed", REFUSES_SOME)
+    relayed = "its requests are relayed as TCP, without routes, limits or permissions"
+    relayed += ", and any listener with a required extension is closed"
+    if envoys.configs.tcp_engine == "envoy":
+        relayed = f"proxy.tcp_engine has no effect: the built-in proxy serves it, and {relayed}"
+    return Problem(f"{envoys.lack}. Until then {relayed}")
 
 
 def _expiring_certificates(envoys: Envoys, proxy_id: str) -> Iterator[str]:

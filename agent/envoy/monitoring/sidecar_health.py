@@ -50,11 +50,11 @@ async def report_refusing_sidecars(envoys: Envoys) -> None:
         await next_tick(POLL_S)
         undecided = _awaiting_envoy(envoys)
         failures = await extensions.poll()
-        envoys.extension_problems = {key: [one.message for one in found] for key, found in failures.items()}
+        envoys.extension_problems = {key: [one.problem for one in found] for key, found in failures.items()}
         before = polls
         polls = {}
         for proxy_id in [key for key, one in envoys.local.services.items() if one.row.kind == SIDECAR]:
-            fatal = (_Refusal(one.message) for one in failures.get(proxy_id, ()) if one.refuses_all)
+            fatal = (_Refusal(one.problem.text) for one in failures.get(proxy_id, ()) if one.refuses_all)
             refusal = _of_builtin(envoys, proxy_id) or await _of_envoy(envoys, proxy_id) or next(fatal, None)
             if refusal is None and proxy_id in before and proxy_id in undecided | _awaiting_envoy(envoys):
                 polls[proxy_id] = before[proxy_id]

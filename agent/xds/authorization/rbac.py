@@ -42,6 +42,7 @@ from rostra.connect_proxy.snapshot import Site
 from rostra.mesh.expressions import literal_prefix
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 
 ENFORCING_FILTER = "rostra.enforce"
 #: The filter that denies requests from other sites unless the routes tell sites apart.
@@ -105,9 +106,8 @@ def callers(compiled: Compiled, inbound: Inbound, site: Site | None = None) -> l
     others = passes.pop(ANY)
     names = [source_suffix(name).removeprefix("/svc/") for name, may in passes.items() if may != others]
     if others and sum(map(len, names)) > _EXCLUDED_CHARS_MAX:
-        compiled.problems.append(
-            "too many sources are denied to refuse them in the handshake: deny * and allow the others"
-        )
+        text = "too many sources are denied to refuse them in the handshake: deny * and allow the others"
+        compiled.problems.append(Problem(text))
         names = []
     begin = rf"spiffe://{re.escape(compiled.own.trust_domain)}/ns/default/dc/[^/]+/svc/"
     if site is not None:
@@ -163,9 +163,8 @@ def of_requests(compiled: Compiled, inbound: Inbound) -> Json:
         actions = [permission["Action"] for permission in one.permissions] if one else []
         pairs += (cost := actions.count("allow") * actions.count("deny"))
         if cost and pairs > _PAIRS_MAX:
-            compiled.problems.append(
-                f"{source} is denied: the permissions have over {_PAIRS_MAX} pairs of allow and deny"
-            )
+            text = f"{source} is denied: the permissions have over {_PAIRS_MAX} pairs of allow and deny"
+            compiled.problems.append(Problem(text, REFUSES_SOME))
             policies.append((f"{quote(source, safe)}: too many permissions", who, ALL))
             continue
         site = split_source(source)[0]

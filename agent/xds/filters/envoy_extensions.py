@@ -22,6 +22,7 @@ from rostra.mesh.authorizers import Recursion
 from rostra.mesh.fields import Json, snake
 from rostra.mesh.kinds.extensions import API_GATEWAY, INBOUND, Authorizer, Extension
 from rostra.runtime.network.targets import Targets
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 
 #: The namespace of the dynamic metadata that has the caller's identity, and its keys by group of `_SPIFFE_ID`.
 _IDENTITY = "consul"
@@ -101,9 +102,9 @@ def _extended_chain(compiled: Compiled, extensions: Extensions, own: list[Extens
             if added := _filter(compiled, extensions, one, http_stat):
                 filters.insert(_position(compiled, filters, one.arguments.get("InsertOptions", {})), added)
     except _Closed as reason:
-        compiled.problems.append(f"its {own[0].listeners} listeners are closed: {reason}")
+        compiled.problems.append(Problem(f"its {own[0].listeners} listeners are closed: {reason}", REFUSES_SOME))
         if is_inbound:
-            compiled.public_refusal = compiled.problems[-1]
+            compiled.public_refusal = compiled.problems[-1].text
         return chain | {"filters": []}
     if is_http and is_inbound:
         filters.insert(0, _identity_filter())

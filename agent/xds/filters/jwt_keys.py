@@ -33,6 +33,7 @@ from rostra.agent.xds.shapes import (
 from rostra.agent.xds.upstreams.clusters import add_cluster
 from rostra.connect_proxy.snapshot import Endpoint
 from rostra.mesh.fields import Json, dotted, snake
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import MILLISECOND, SECOND
 
@@ -77,7 +78,8 @@ def source(compiled: Compiled, name: str, entry: Json) -> Json:
     keys = entry["JSONWebKeySet"]
     for error in key_formats.errors_in(entry):
         field = f"jwt-provider/{entry['Name']}: {dotted(error.path)}"
-        compiled.problems.append(invalid_matches.problem(field, error.message, "the provider verifies no token"))
+        result = Problem("the provider verifies no token", REFUSES_SOME)
+        compiled.problems.append(invalid_matches.problem(field, error.message, result))
         return protective(local_jwks={"inline_string": key_formats.NOBODYS})
     local = keys.get("Local", {})
     inline = "JWKS" in local and key_formats.local_key_set(local["JWKS"])

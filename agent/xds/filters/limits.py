@@ -20,6 +20,7 @@ from rostra.agent.xds.traffic import Inbound
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
 from rostra.mesh.kinds.routing import http_match
+from rostra.wire.conventions.refused_traffic import Problem
 
 SOURCE = "x-rostra-source"
 _NOW = "x-rostra-now"
@@ -53,7 +54,7 @@ def with_faults(compiled: Compiled, inbound: Inbound, route: Json, trust_domain:
     entry = inbound.entry("fault-injection")
     for i, fault in enumerate(entry.get("Faults", ())):
         where = f"fault-injection/{inbound.service}: Faults[{i}].Match.HTTP"
-        if invalid_matches.report(compiled, http_match(fault), where, "the fault is not injected"):
+        if invalid_matches.report(compiled, http_match(fault), where, Problem("the fault is not injected")):
             continue
         until = {"name": _NOW, "range_match": {"end": int(datetime.fromisoformat(entry["Until"]).timestamp())}}
         sources = fault.get("Sources", (ANY,))
@@ -118,12 +119,12 @@ def _buckets(compiled: Compiled, where: str, rate: Json, conditions: list[Json])
     Each item of `rate["Routes"]` has its own bucket, and a request uses the first one that matches. All other requests
     share one more bucket, if `rate` itself sets `RequestsPerSecond`.
     """
-    effect = "the limit applies, besides the others, to the requests that it might match"
+    result = Problem("the limit applies, besides the others, to the requests that it might match")
     for i, route in enumerate(rate.get("Routes", ())):
         match = invalid_matches.widened(route)
         tests = [shapes.path_test(match), *shapes.header_tests(match)]
         yield [*conditions, _holds(tests, True)], route
-        if not invalid_matches.report(compiled, route, f"{where}.Routes[{i}]", effect):
+        if not invalid_matches.report(compiled, route, f"{where}.Routes[{i}]", result):
             conditions = [*conditions, _holds(tests, False)]
     if "RequestsPerSecond" in rate:
         yield conditions, rate

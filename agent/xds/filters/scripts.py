@@ -14,6 +14,7 @@ from rostra.agent.xds.protections import protective_filter
 from rostra.agent.xds.shapes import CLUSTERS, Compiled, extension, typed
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import Extension
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, WARNING, Problem
 
 #: Loading is limited, because it blocks Envoy's main thread. LuaJIT calls hooks only from its interpreter.
 _LOAD = f"""
@@ -73,11 +74,12 @@ def add_filter(compiled: Compiled, script: Extension) -> Json:
     return protective_filter(_lua(loading + _FAIL_CLOSED)) if script.is_required else _lua(loading)
 
 
-def load_problem(script: Extension, rejection: str) -> str:
+def load_problem(script: Extension, rejection: str) -> Problem:
     """Describe a script whose cluster Envoy has rejected."""
-    effect = "every request gets 500" if script.is_required else "it is skipped"
+    result = "every request gets 500" if script.is_required else "it is skipped"
     error = rejection.partition(LOAD_ERROR)[2]
-    return f"the {script.listeners} script of builtin/lua does not load, so {effect}: {error}"
+    text = f"the {script.listeners} script of builtin/lua does not load, so {result}: {error}"
+    return Problem(text, REFUSES_SOME if script.is_required else WARNING)
 
 
 def _lua(source: str) -> Json:

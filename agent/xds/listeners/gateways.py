@@ -37,6 +37,7 @@ from rostra.mesh import expressions, gateways
 from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
 from rostra.mesh.proxy_config import ANY_PORT, HTTPS_REDIRECTS, PROXY_PROTOCOL_PORTS, PROXY_PROTOCOL_SOURCES
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 
 #: Keyed by lower-case service name.
 Upstreams = Mapping[str, Outbound]
@@ -65,7 +66,7 @@ _ROUTE: Json = {
 
 def add_ingress(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
     entry = own.entry(gateways.INGRESS)
-    compiled.problems += _unused_settings(own.config, entry)
+    compiled.problems += map(Problem, _unused_settings(own.config, entry))
     for listener in entry.get("Listeners", ()):
         protocol = listener.get("Protocol", "tcp")
         services = {one["Name"].lower(): one for one in listener["Services"]}
@@ -107,7 +108,7 @@ def _ingress_hosts(compiled: Compiled, listener: Json, found: list[tuple[Outboun
     for written, outbound, _ in claims:
         if (owner := owners.setdefault(host := Host.of(written), outbound.name)) != outbound.name:
             lost = f"{outbound.name} does not get the host {written}"
-            compiled.problems.append(f"port {listener['Port']}: {lost}, because {owner} has {host}")
+            compiled.problems.append(Problem(f"port {listener['Port']}: {lost}, because {owner} has {host}"))
     chains = {outbound.name: routes.of_chain(compiled, outbound) for outbound, _ in found}
     changes = {outbound.name: routes.changes_of(service) for outbound, service in found}
 
@@ -149,10 +150,11 @@ def _server_names(compiled: Compiled, listener: Json, services: list[Json]) -> I
     owners: dict[str, Json] = {}
     for host, service in sorted(claims, key=lambda claim: bool(claim[0].port)):
         if (owner := owners.setdefault(host.domain, service))["TLS"] != service["TLS"]:
-            compiled.problems.append(
+            text = (
                 f"port {listener['Port']}: {host.domain} is served with the certificate of {owner['Name']}, "
                 f"not that of {service['Name']}: TLS cannot tell hosts apart by port"
             )
+            compiled.problems.append(Problem(text))
     for service in certified:
         own = {Host.of(written).domain for written in service["Hosts"]}
         if names := sorted(domain for domain in own if owners[domain] is service):
@@ -164,10 +166,10 @@ def _server_names(compiled: Compiled, listener: Json, services: list[Json]) -> I
 
 def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstreams: Upstreams) -> None:
     entry = own.entry(gateways.API)
-    compiled.problems += _unused_settings(own.config, entry)
+    compiled.problems += map(Problem, _unused_settings(own.config, entry))
     port = itemgetter("Port")
     known = [route for key, route in sorted(own.entries.items()) if key[0] in gateways.ROUTES]
-    compiled.problems += [*_waiting(known), *_invalid(known)]
+    compiled.problems += [*map(Problem, _waiting(known)), *_invalid(known)]
     guards: dict[str, list[Json]] = {}
     for listener in entry.get("Listeners", ()):
         for rule in (rule for route in gateways.bound(entry, listener, known) for rule in route.get("Rules", ())):
@@ -179,14 +181,16 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
         bound = [(one, route) for one in listeners for route in gateways.bound(entry, one, known)]
         wanted = sorted({key for one in listeners for key in gateways.certificates_of(one)})
         if missing := ["/".join(key) for key in wanted if key not in own.entries]:
-            compiled.problems.append(f"port {first['Port']} is closed: there is no {', '.join(missing)}")
+            text = f"port {first['Port']} is closed: there is no {', '.join(missing)}"
+            compiled.problems.append(Problem(text, REFUSES_SOME))
             continue
         target: Json = next((one for _, route in bound[:1] for one in route.get("Services", ())), {})  # of a tcp-route
         settings = gateways.tls_of(entry, listeners, target)
         if "CertResource" in target.get("TLS", {}).get("SDS", ()):
             wanted = []
             if "ClusterName" not in settings["SDS"]:
-                compiled.problems.append(f"port {first['Port']} is closed: its tcp-route needs a TLS.SDS.ClusterName")
+                text = f"port {first['Port']} is closed: its tcp-route needs a TLS.SDS.ClusterName"
+                compiled.problems.append(Problem(text, REFUSES_SOME))
                 continue
         if first["Protocol"] == "tcp":
             name = target.get("Name", "").lower()
@@ -219,7 +223,7 @@ def _waiting(known: list[Json]) -> Iterator[str]:
             yield f"{route['Kind']}/{route['Name']}: {why}{effect}"
 
 
-def _invalid(known: list[Json]) -> Iterator[str]:
+def _invalid(known: list[Json]) -> Iterator[Problem]:
     """Yield a problem for each regular expression of these routes that Envoy cannot compile."""
     rules = ((route["Name"], i, rule) for route in known for i, rule in enumerate(route.get("Rules", ())))
     for name, i, rule in rules:
@@ -447,7 +451,8 @@ def _of_requests(
     if https_port := redirects.get(str(listener["Port"])):
         hosts = redirecting(hosts, https_port)
     elif redirects.keys() & {str(listener["Port"]), ANY_PORT}:
-        compiled.problems.append(f"port {listener['Port']} refuses plain HTTP: correct {HTTPS_REDIRECTS}")
+        text = f"port {listener['Port']} refuses plain HTTP: correct {HTTPS_REDIRECTS}"
+        compiled.problems.append(Problem(text, REFUSES_SOME))
         hosts = refusing(hosts)
     table = some(
         virtual_hosts=[routes.guarded(host) | buffer | {"domains": [name]} for name, host in sorted(hosts.items())],
@@ -502,13 +507,13 @@ def _listen(
     filters: list[Json],
 ) -> None:
     if "'cluster_name': None" in repr(secured):
-        compiled.problems.append(f"port {listener['Port']} is closed: its TLS.SDS needs a ClusterName")
+        text = f"port {listener['Port']} is closed: its TLS.SDS needs a ClusterName"
+        compiled.problems.append(Problem(text, REFUSES_SOME))
         return
     chains = [chain | {"filters": filters} for chain in secured or [{}]]
     if "api_config_source" in repr(secured) and "envoy_extra_static_clusters_json" not in own.config:
-        compiled.problems.append(
-            f"port {listener['Port']} needs its SDS.ClusterName in envoy_extra_static_clusters_json"
-        )
+        text = f"port {listener['Port']} needs its SDS.ClusterName in envoy_extra_static_clusters_json"
+        compiled.problems.append(Problem(text))
     inspects = tls.INSPECTOR if any("filter_chain_match" in chain for chain in chains) else []
     logs = {}
     if proxy_protocol.is_enabled(own.config, listener["Port"]):

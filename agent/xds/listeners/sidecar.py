@@ -20,6 +20,7 @@ from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, PORT_SUFFIX, Addre
 from rostra.mesh import virtual
 from rostra.mesh.entries import GLOBAL
 from rostra.mesh.fields import Json
+from rostra.wire.conventions.refused_traffic import Problem
 from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import MILLISECOND
 
@@ -45,7 +46,8 @@ def add_public(
     known = len(compiled.problems)
     cluster = _add_local(compiled, "local_app", local, settings)
     if not config.keys() & {"envoy_local_cluster_json", "envoy_public_listener_json"}:
-        compiled.public_refusal = "; ".join(compiled.problems[known:])  # Envoy may not dial the application
+        # Envoy may not dial the application.
+        compiled.public_refusal = "; ".join(one.text for one in compiled.problems[known:])
     for hatch in config.get("envoy_local_cluster_json", ()):
         compiled.add(CLUSTERS, "local_app", of_hatch(hatch))
     for hatch in config.get("envoy_public_listener_json", ()):
@@ -72,9 +74,8 @@ def add_public(
             plain = shapes.tcp_proxy(compiled.own.stat("permissive_public_listener"), cluster, **counted)
             chains.append({"filter_chain_match": {"destination_port": local.port}, "filters": [plain]})
         else:
-            compiled.problems.append(
-                "MutualTLSMode permissive applies only in transparent mode, for a service with a port"
-            )
+            text = "MutualTLSMode permissive applies only in transparent mode, for a service with a port"
+            compiled.problems.append(Problem(text))
     handshakes = flows.of_handshakes(compiled.own, own.service, has_sites=bool(own.sites))
     more = _balance(config, "inbound") | handshakes | compiled.movable(at)
     applications = {named.server_name: Address(local.host, named.port) for named in ports}
@@ -187,7 +188,7 @@ def _add_local(compiled: Compiled, name: str, at: Address, settings: Json) -> st
         return clusters.add_socket_cluster(compiled, name, at.path, settings)
     is_fixed = is_address(at.host) or at.host == "localhost"
     if not is_fixed:  # a name could resolve to a cloud metadata address
-        compiled.problems.append(f"local_service_address must be an IP address for Envoy, not {at.host}")
+        compiled.problems.append(Problem(f"local_service_address must be an IP address for Envoy, not {at.host}"))
     priorities = ((Endpoint(at.host, at.port),),) if at.port and is_fixed else ()
     return clusters.add_cluster(compiled, name, priorities, settings)
 

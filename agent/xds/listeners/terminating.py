@@ -14,6 +14,7 @@ from rostra.agent.xds.upstreams import attempts, clusters, remote, routes
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
 from rostra.mesh.fields import Json
 from rostra.mesh.server_names import external_name
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import MILLISECOND
 
@@ -32,7 +33,8 @@ def add_terminating(
     for linked in sorted(services, key=lambda one: -len(one.inbound.service)):  # service a.b wins over b's subset a
         service = linked.inbound.service
         if "*" in service:
-            compiled.problems.append(f"the service {service} cannot be reached: a server name cannot contain *")
+            text = f"the service {service} cannot be reached: a server name cannot contain *"
+            compiled.problems.append(Problem(text, REFUSES_SOME))
             continue
         free = {}
         for subset, priorities in linked.endpoints.items():
@@ -41,10 +43,11 @@ def add_terminating(
             if owner == what:
                 free[subset] = priorities
             else:
-                compiled.problems.append(f"{what} cannot be reached: {owner} has the same server name")
+                text = f"{what} cannot be reached: {owner} has the same server name"
+                compiled.problems.append(Problem(text, REFUSES_SOME))
         chains += _of_linked(compiled, own, linked._replace(endpoints=free), roots)
     if not all(at.port for at in binds):
-        compiled.problems.append("a terminating gateway needs a port in its definition")
+        compiled.problems.append(Problem("a terminating gateway needs a port in its definition"))
     for at in (at for at in binds if at.port):
         compiled.listener(
             "default",

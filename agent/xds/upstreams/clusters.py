@@ -35,6 +35,7 @@ from rostra.mesh.kinds.routing import ring_sizes
 from rostra.mesh.server_names import internal_name
 from rostra.runtime.network import names
 from rostra.runtime.network.targets import Targets
+from rostra.wire.conventions.refused_traffic import Problem
 from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import SECOND, parse_duration
 
@@ -110,7 +111,8 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
     for hatch in outbound.config.get("envoy_cluster_json", ()):
         if len(outbound.chain["Targets"]) == 1:
             return compiled.add(CLUSTERS, hatch.get("name", name), of_hatch(hatch | _to_target(compiled, targets[0])))
-        compiled.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets")
+        text = f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets"
+        compiled.problems.append(Problem(text))
     timeout_ns = parse_duration(node["Resolver"]["ConnectTimeout"])
     settings: Json = {"connect_timeout": duration(timeout_ns)}
     settings |= defaults.breakers(outbound.config.get("limits", {})) | flows.of_target(compiled.own, targets[0])
@@ -152,7 +154,7 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
     if (CLUSTERS, compiled.own.scope + name) in compiled.resources:
         return compiled.own.scope + name
     if "envoy_cluster_json" in outbound.config:
-        compiled.problems.append(f"envoy_cluster_json of {outbound.name} is ignored: it leads to another site")
+        compiled.problems.append(Problem(f"envoy_cluster_json of {outbound.name} is ignored: it leads to another site"))
     limits = outbound.config.get("limits", {})
     mark = blake2b(name.encode(), digest_size=4).hexdigest()
     breakers = defaults.breakers(

@@ -21,6 +21,7 @@ from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.network import names
 from rostra.runtime.network.targets import Targets
 from rostra.runtime.storage.files import write_durably
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.values.address import is_address
 
 SAVED_MAX = 4096
@@ -96,9 +97,8 @@ def resolve_listeners(compiled: Compiled) -> Answers:
         else:
             del compiled.resources[key]
             port = socket["port_value"]
-            compiled.problems.append(
-                f"port {port} is closed, because its bind address {host} cannot be resolved ({problem})"
-            )
+            text = f"port {port} is closed, because its bind address {host} cannot be resolved ({problem})"
+            compiled.problems.append(Problem(text, REFUSES_SOME))
     return answers
 
 

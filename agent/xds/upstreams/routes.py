@@ -32,6 +32,7 @@ from rostra.agent.xds.upstreams.clusters import CHOICES, add_resolver, can_stran
 from rostra.mesh.fields import Cursor, Decoder, Json
 from rostra.mesh.kinds.parts import REQUEST_TIMEOUT_NS, RETRIES
 from rostra.mesh.kinds.routing import ROUTE, http_match
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.values.durations import SECOND
 
 _NEVER_ARRIVED = ("connect-failure", "refused-stream", "reset-before-request", "retriable-headers")
@@ -176,10 +177,11 @@ def if_too_many_headers(compiled: Compiled, route: Json, service: str) -> Json:
     holders = (route, *route.get("route", {}).get("weighted_clusters", {}).get("clusters", ()))
     if not any(map(shapes.adds_too_many, holders)):
         return {}
-    compiled.problems.append(
+    text = (
         f"a route to {service} is refused: its http-route, ingress-gateway, service-router and service-splitter "
         f"entries together may add {shapes.ADDED_HEADERS_MAX} headers to a request or response"
     )
+    compiled.problems.append(Problem(text, REFUSES_SOME))
     return refusal(route["match"], 503, "invalid_route")
 
 

@@ -18,7 +18,7 @@ CHANGES = 150
 
 def failure(entries: Entries, directory: Path) -> str:
     proxies = [compiled_for(kind, entries) for kind in PROXIES]
-    crashes = [text for one in proxies for text in one.problems if "cannot be configured" in text]
+    crashes = [text for one in proxies for text, _ in one.problems if "cannot be configured" in text]
     try:
         return "; ".join(crashes) or rejection(static_config(proxies, entries), directory)
     except ValueError as error:

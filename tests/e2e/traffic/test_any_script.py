@@ -237,7 +237,7 @@ def test_provider_without_a_usable_key_verifies_no_token(call: Call) -> None:
 
 
 def test_problems_name_the_entry_and_the_field() -> None:
-    problems = [text for kind in (SIDECAR, API) for text in compiled_for(kind, all_entries(1)).problems]
+    problems = [one.text for kind in (SIDECAR, API) for one in compiled_for(kind, all_entries(1)).problems]
 
     assert {re.split(r": (?:\[|JWKS has|its)", text)[0] for text in problems} == {
         "service-intentions/api: source old: Permissions[0].HTTP.PathRegex",

@@ -20,7 +20,7 @@ def test_sds_of_a_tcp_route_overrides_that_of_the_listener_and_the_gateway() -> 
         inbound = Inbound("edge", {"envoy_extra_static_clusters_json": ()}, (), given)
         made = Compiler().compile(SNAPSHOT, Traffic("api-gateway", inbound, (upstream("db", 2),), binds=(AT,)))
         assert all(protos.encode(key[0], body).data for key, body in made.resources.items())
-        return str(dump(made).get("listeners", "")), made.problems
+        return str(dump(made).get("listeners", "")), [one.text for one in made.problems]
 
     def sds(name: str, **more: str) -> Any:
         return {"SDS": {"CertResource": f"cert-{name}", **more}}

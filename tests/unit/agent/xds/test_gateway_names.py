@@ -9,6 +9,7 @@ from rostra.agent.xds.shapes import LISTENERS, ROUTES
 from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Traffic
 from rostra.mesh.chain import Options, compile_chain
 from rostra.mesh.gateways import certificate_names
+from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from tests.support.agent.xds import AT, LEAF, SNAPSHOT, TIERS
 from tests.support.mesh_entries import all_http, by_key
 
@@ -39,7 +40,7 @@ def test_two_spellings_of_a_host_are_refused_and_a_stored_entry_keeps_the_usual_
         assert f"{usual} is a host of" in str(fault)
         made = compiled(entry, "usual", "other")
         assert services_by_domain(made) == {"a.test": "usual"}
-        assert made.problems == [f"port 80: other does not get the host {other}, because usual has {usual}"]
+        assert made.problems == [Problem(f"port 80: other does not get the host {other}, because usual has {usual}")]
 
 
 def test_one_service_may_spell_its_host_in_several_ways():
@@ -63,7 +64,7 @@ def test_hosts_that_differ_by_port_share_one_certificate():
     (chain,) = made.resources[LISTENERS, f"ingress:{AT.host}:80"]["filter_chains"]
     assert chain["filter_chain_match"] == {"server_names": ["a.test"]}
     assert "plain.pem" in repr(chain)
-    assert "a.test is served with the certificate of plain, not that of ported" in made.problems[0]
+    assert "a.test is served with the certificate of plain, not that of ported" in made.problems[0].text
 
 
 def test_a_subset_whose_server_name_belongs_to_a_service_is_reported():
@@ -74,4 +75,5 @@ def test_a_subset_whose_server_name_belongs_to_a_service_is_reported():
     made = Compiler().compile(
         SNAPSHOT, Traffic("terminating-gateway", Inbound("api", {}, (), {}), (), both, binds=(AT,))
     )
-    assert made.problems == ["the subset v1 of api cannot be reached: the service v1.api has the same server name"]
+    text = "the subset v1 of api cannot be reached: the service v1.api has the same server name"
+    assert made.problems == [Problem(text, REFUSES_SOME)]

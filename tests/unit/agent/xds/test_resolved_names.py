@@ -88,7 +88,7 @@ def test_listener_is_left_out_until_its_host_name_resolves(tmp_path):
         compiled = listening_on("web.test")
         answers = HostNames(tmp_path / "saved").resolve(compiled)
         assert bound(compiled) == []
-        assert "port 21000 is closed, because its bind address web.test" in compiled.problems[0]
+        assert "port 21000 is closed, because its bind address web.test" in compiled.problems[0].text
         records["web.test"] = ["127.0.0.2"]
         names.resolve("web.test", 60)
         assert have_changed(answers)

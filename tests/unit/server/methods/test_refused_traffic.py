@@ -8,10 +8,10 @@ from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.xds import invalid_matches
 from rostra.mesh.proxy_limits import OF_CAPACITY
 from rostra.server.methods.refusals import KEPT_S, ROWS_MAX
-from rostra.server.methods.refused_traffic import ProxyReports
+from rostra.server.methods.refused_traffic import ProxyReports, describes_refusal
 from rostra.server.state.discovery.catalog import REPORTED
 from rostra.server.state.membership.cluster import BindNode, SetMemberStatus
-from rostra.wire.conventions.refused_traffic import LISTED_MAX, OF_NODE_MAX, TEXT_CHARS_MAX, checked, describes_refusal
+from rostra.wire.conventions.refused_traffic import LISTED_MAX, OF_NODE_MAX, TEXT_CHARS_MAX, checked
 from rostra.wire.errors import BadRequest
 from tests.support.authorizers import Only
 from tests.support.state.log import FOUNDING, Log
@@ -126,7 +126,8 @@ def test_stored_rule_that_fails_closed_counts_as_a_refusal(action):
     intention = SimpleNamespace(peer="", source="web", destination="api", permissions=permissions, _replace=dict)
     invalid_matches.of_intention(compiled, intention)
     invalid_matches.report(compiled, match, "service-router/api", invalid_matches.REFUSES)
-    assert [describes_refusal(problem) for problem in compiled.problems] == [True, True]
+    assert [one.effect for one in compiled.problems] == ["refuses-some", "refuses-some"]
+    assert [describes_refusal(one.text) for one in compiled.problems] == [True, True]
 
 
 def test_every_limit_of_capacity_counts_as_a_refusal():

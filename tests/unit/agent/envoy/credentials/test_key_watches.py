@@ -88,7 +88,9 @@ async def test_failing_provider_is_not_left_to_envoy_which_would_ask_for_each_to
     issuer.responses["/?secret"] = 503, b""
     files, sent = await following(watches, f"{issuer.url}/?secret")
     assert issuer.url.encode() not in sent
-    assert f"{issuer.url}/: it responds with an error status (503)" in files.key_problems()["sso"]
+    problem = files.key_problems()["sso"]
+    assert f"{issuer.url}/: it responds with an error status (503)" in problem.text
+    assert problem.effect == "refuses-some"
 
 
 async def test_envoy_started_by_hand_fetches_itself_and_caches_no_tokens(issuer, watches):
