@@ -219,7 +219,8 @@ class Lock:
         world = self._world
         if program.reason is None:
             program.reason = self._recorded_reason(program, successor)
-        is_node_failure = "serfHealth" in program.reason
+        has_lost_node = "serfHealth" in program.reason
+        is_node_failure = has_lost_node and "deregistered" not in program.reason
         was_key_touched = world.touched_at.get(self.key, -math.inf) > program.began - AFTERMATH_S
         if self._limit > 1 and (not is_node_failure or was_key_touched or world.restored_at > program.began):
             return "a semaphore's slot was lost without a node failure"
@@ -227,7 +228,7 @@ class Lock:
             return "another client released or deleted the lock"
         if program.host.frozen_while_troubled_at > kernel.now - AFTERMATH_S:
             return "the holder's agent froze while it was cut off"
-        if program.host.site != self._site and is_node_failure:
+        if program.host.site != self._site and has_lost_node:
             return "the session's node is not the holder's"
         return ""
 
