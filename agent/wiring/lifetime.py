@@ -19,6 +19,8 @@ STOP_S = 1.6
 STOP_REMAINING_S = 0.5
 
 T = TypeVar("T")
+#: The name of a part, and the function that stops it.
+StopStep = tuple[str, Callable[[], Awaitable[object]]]
 
 
 class Lifetime:
@@ -28,12 +30,11 @@ class Lifetime:
         self.request_stop = request_stop
         self.status = 0  # the process's exit status, once it stops
         self.tasks = Tasks("agent")
-        #: The name of each part and the function that stops it. They run in reverse order.
-        self.stop_steps: list[tuple[str, Callable[[], Awaitable[object]]]] = []
+        self.stop_steps: list[StopStep] = []  # they run in reverse order
 
     async def stop(self) -> None:
         """Stop the parts in turn. If one hangs, for example on its disk, stop all remaining parts at once."""
-        remaining = [("background tasks", partial(self.tasks.stop, 0.5)), *self.stop_steps]
+        remaining: list[StopStep] = [("background tasks", partial(self.tasks.stop, 0.5)), *self.stop_steps]
 
         async def stop_in_turn() -> None:
             while remaining:

@@ -68,6 +68,9 @@ def test_an_http_command_imports_none_of_the_programs(child_environment: dict[st
         "rostra.runtime.process.core_dumps",
         "rostra.runtime.process.signals",
         "rostra.runtime.process.syscalls",
+        "rostra.wire",
+        "rostra.wire.values",
+        "rostra.wire.values.address",
     ]
     assert done.stdout == f"dc1\n{small}\n"
 
