@@ -26,8 +26,8 @@ from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.large_json import encode_json
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.reading.all_datacenters import answer_all, refuse_with_all
-from rostra.agent.http.reading.plain_read import PlainRead
 from rostra.agent.http.reading.read_options import compile_filter
+from rostra.agent.http.reading.reads import PlainRead
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import (
     CATALOG_SERVICE_FIELDS,

@@ -86,12 +86,10 @@ async def _answer(reads: Reads, view: Rendering) -> Response:
     try:
         return await reads.answer(Events(), view)
     except NoLeader:
-        read = reads.begin_read(reads.source, Events())
-        if read.watch is None or read.watch.refusal is not None or reads.options.mode == "consistent":
+        rows = await reads.last_watched_rows(Events())
+        if rows is None:
             raise
-    read.result = await reads.source.read(read.query, reads.request.token, reads.options, read.watch)
-    reads.dependencies.append(read)
-    rendered, _ = await read.watch.render(view)
+    rendered, _ = await rows.render(view)
     return Response(200, rendered.body, {"Content-Type": JSON_TYPE})
 
 

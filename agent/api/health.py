@@ -18,7 +18,7 @@ from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.datacenter import ALL_DATACENTERS
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.reading.all_datacenters import answer_all
-from rostra.agent.http.reading.plain_read import PlainRead
+from rostra.agent.http.reading.reads import PlainRead
 from rostra.agent.http.routing import Request, Response, Route, dump_json
 from rostra.agent.views.api_json import (
     CHECK_FIELDS,

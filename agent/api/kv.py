@@ -7,18 +7,18 @@ from __future__ import annotations
 
 import re
 
+from rostra.agent.cluster.caching.row_set import Rendering
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.errors import HttpError, write
-from rostra.agent.http.kv_requests import answer_listing, answer_tree, write_key
 from rostra.agent.http.parameters import parameters, read_parameters
-from rostra.agent.http.reading.plain_read import PlainRead
+from rostra.agent.http.reading.reads import PlainRead
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape, as_array, dump_kv, rfc3339, ttl_text
 from rostra.runtime.caches.sized_cache import sized_cache
 from rostra.server.state.engine.rows import KVRow, read_row, session_row
-from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, GetKey, KeyNames, SetKey
+from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
 from rostra.server.state.key_value.lock import HoldRow, PastHoldRow
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods.sessions import LOCK_STATE, LockState
@@ -57,9 +57,12 @@ async def read(request: Request, agent: Agent) -> Response:
     if query.has("keys"):
         separator = query.get("separator")
         view = _names(len(prefix) if separator else 0, separator).all
-        return await answer_listing(request, agent, KeyNames(prefix, separator), view, missing="" if prefix else None)
+        return await _answer_listing(request, agent, KeyNames(prefix, separator), view, missing="" if prefix else None)
     if query.has("recurse"):
-        return await answer_tree(request, agent, prefix, _ROWS)
+        if request.blocks:
+            return await _answer_listing(request, agent, ListKeys(prefix), _ROWS, missing="")
+        tree = PlainRead(ListKeys, _ROWS, missing="", on_missing=agent.listing_indexes.discard)
+        return await request.reads.answer_plain(tree, prefix)
     key = request.require("key", "Missing key name")
     if query.has("why"):
         return await why(request, agent, key)
@@ -83,7 +86,8 @@ async def put(request: Request, agent: Agent) -> Response:
         acquire=locking_session(query.get("acquire")) if query.has("acquire") else None,
         release=given_session(query.get("release")) if query.has("release") else None,
     )
-    return json_response(await write_key(request, agent, command))
+    agent.known_locks.note(command)
+    return json_response(await write(agent.servers, command, request.caller))
 
 
 async def delete(request: Request, agent: Agent) -> Response:
@@ -97,6 +101,22 @@ async def delete(request: Request, agent: Agent) -> Response:
     key = request.require("key", "Missing key name")
     cas = _uint(query.get("cas")) if query.has("cas") else None
     return json_response(await write(agent.servers, DeleteKey(key, cas), request.caller))
+
+
+async def _answer_listing(
+    request: Request, agent: Agent, listing: ListKeys | KeyNames, view: Rendering, *, missing: str | None
+) -> Response:
+    """Respond with a listing. If it is empty, a higher index ends a blocking query: see `listing_indexes.py`."""
+    reads = request.reads
+    response = await reads.answer(listing, view, missing=missing)
+    if response.status == 404:
+        reads.content = reads.index
+        given = reads.options.index
+        if not given:
+            agent.listing_indexes.discard(listing.prefix, reads.index)
+        elif reads.index > given:
+            agent.listing_indexes.add(listing.prefix, reads.index)
+    return response
 
 
 @sized_cache(1 << 20)

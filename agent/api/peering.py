@@ -16,7 +16,6 @@ from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import parameters, read_body, read_parameters
-from rostra.agent.http.reading.sources import source_of
 from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded, text_response
 from rostra.agent.views.api_json import Json, Shape, rfc3339
 from rostra.mesh.fields import Table
@@ -158,7 +157,6 @@ async def _exports(request: Request) -> list[tuple[str, list[str]]]:
 
 async def exported_to_peer(request: Request, agent: Agent) -> Response:
     """Lists the names of the services that are exported to `peer`, as Consul's UI and CLI read them."""
-    request.reads.source = source_of(agent)  # here `?peer` names a consumer, not a source
     return await _or_empty(request, agent, _list_exported_names(request))
 
 
@@ -223,5 +221,12 @@ ROUTES = not_forwarded(
     Route("POST", "/v1/peering/establish", establish, at_servers, query=parameters()),
     Route("GET", "/v1/exported-services", exported_services, at_servers, query=read_parameters()),
     Route("GET", "/v1/imported-services", imported_services, at_servers, query=read_parameters()),
-    Route("GET", "/v1/internal/ui/exported-services", exported_to_peer, at_servers, query=read_parameters("peer")),
+    Route(
+        "GET",
+        "/v1/internal/ui/exported-services",
+        exported_to_peer,
+        at_servers,
+        query=read_parameters("peer"),
+        peer_is_source=False,
+    ),
 )

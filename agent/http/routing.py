@@ -69,6 +69,7 @@ class Route(Struct, frozen=True):
       open. The route then works while no server can resolve a token.
     - `root`: `may` is skipped for root on that socket: "always", or only with the parameter "local". With "only",
       everybody else is refused.
+    - `peer_is_source`: if true, `?peer=` selects the rows that were imported from that peer.
     """
 
     method: str
@@ -85,6 +86,7 @@ class Route(Struct, frozen=True):
     shares_responses: bool = False
     trusts_owner: bool = False
     root: Literal["", "always", "local", "only"] = ""
+    peer_is_source: bool = True
 
     def accepts(self, parameter: str) -> bool:
         return self.query is None or parameter in self.query
@@ -276,7 +278,6 @@ class Request:
     revoked: str = ""  # what this write may have taken away, see revocations.py
     large_reads: Any = None  # the `LargeReads` in which it waits if its result is large
     connection: Any = None  # the `Connection` on which it arrived
-    source: Any = None  # the `StoredSource` while the handler reads from it, see offline_reads.py
     last_query: Any = None  # the query that the handler began last
     is_stored: bool = False  # the stored state has an answer
     waited_s: float = 0.0  # the part of a blocking query's time that was spent at another source
@@ -303,6 +304,11 @@ class Request:
             trace = self.headers.get("traceparent", "")[:TRACE_CHARS_MAX]
             self._caller = Caller(self.token, trace, remote_address(self.remote))
         return self._caller
+
+    @property
+    def is_offline(self) -> bool:
+        """True if the running handler's source is the stored state."""
+        return self.reads.source.is_stored
 
     def require(self, name: str, missing: str) -> str:
         """Return the path placeholder `name`. If it is empty, raise BadRequest with the text `missing`."""

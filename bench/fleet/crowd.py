@@ -236,7 +236,7 @@ class Crowd:
         while parts.contact.on_ping:  # until the first lease, which a real agent gets at its start
             await asyncio.sleep(1.0)
         with suppress(RostraError):
-            await clients.serve(request, asyncio.Future())
+            await clients.serve(request, asyncio.Future)
         self._failed_monitors += 1
 
     async def failed_monitors(self) -> int:

@@ -72,7 +72,7 @@ _DIGITS = re.compile(r"[0-9]{1,20}")
 async def leader(request: Request, agent: Agent) -> Response:
     """Returns the leader's address, or an empty string if there is no leader."""
     read_options(request, agent)
-    if request.source is not None:
+    if request.is_offline:
         return json_response("")
     return json_response(await agent.servers.call(STATUS_LEADER, {}, caller=request.caller) or "")
 
@@ -80,7 +80,7 @@ async def leader(request: Request, agent: Agent) -> Response:
 async def peers(request: Request, agent: Agent) -> Response:
     """Lists the addresses of the servers."""
     read_options(request, agent)
-    if request.source is not None and agent.offline is not None:
+    if request.is_offline and agent.offline is not None:
         return json_response(agent.offline.peers())
     addresses = await agent.servers.call(STATUS_PEERS, {}, caller=request.caller)
     return json_response(list(addresses or ()))

@@ -26,8 +26,8 @@ from rostra.agent.http.fast_path.fast_reads import BODY_BYTES_MAX, FastRead
 from rostra.agent.http.large_json import encode_json
 from rostra.agent.http.reading.large_reads import LargeRead
 from rostra.agent.http.reading.read_headers import acl_filtered_header, anonymous, consistency_headers
-from rostra.agent.http.reading.reads import Dependency, Reads, Stage
-from rostra.agent.http.reading.sources import Peer, requested_source
+from rostra.agent.http.reading.reads import Reads
+from rostra.agent.http.reading.sources import Dependency, Peer, Source, choose_source
 from rostra.agent.http.routing import Request, Response, Route
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.server.state.engine.transaction import UnfilteredQuery
@@ -67,15 +67,18 @@ class _Run(Struct):
 _woken_runs: dict[tuple[Live[object], int, str], tuple[Reads, Response, dict[str, str]]] = {}
 
 
-async def run_handler(request: Request, route: Route, agent: Agent) -> Response:
-    """Return the response of the route's handler, after a change if the request blocks. Raises the handler's errors."""
+async def run_handler(request: Request, route: Route, agent: Agent, source: Source | None = None) -> Response:
+    """Return the response of the route's handler, after a change if the request blocks. Raises the handler's errors.
+
+    `source` is given if the caller has already called `choose_source`.
+    """
     began = time.monotonic()
-    run = await _run(Reads(request, route, agent, requested_source(request, agent)))
+    run = await _run(Reads(request, route, agent, source or choose_source(request, route, agent)))
     own = run.reads  # a later run may be that of an equal request
     if own.dependencies:
         options = own.options
         if options.index:
-            run = await _block(run, began)
+            run = await _block(own, run, began)
         if options.mode == "stale" and (options.index or options.stale_s_max) and _is_too_old(run):
             run = await _run_confirmed(own)
     reads = run.reads
@@ -113,7 +116,7 @@ async def _run(reads: Reads, *, is_second_round: bool = False) -> _Run:
     if len({result.index for result in reads.results}) <= 1:
         return run
     # Without barriers, only a second round of reads is certain to reflect the highest index of the first.
-    second = reads.again(reads.stage)
+    second = reads.again()
     second.index_max = reads.index
     return await _run(second, is_second_round=True)
 
@@ -132,7 +135,7 @@ def _is_too_old(run: _Run) -> bool:
 async def _run_confirmed(reads: Reads) -> _Run:
     """Run the handler after the server has caught up with its leader. Raises NoLeader."""
     await reads.source.barrier("default")
-    run = await _run(reads.again(Stage.FINAL))
+    run = await _run(reads.again())
     if 0 < reads.options.stale_s_max < (age_s := _age_s(run.reads)):
         raise NoLeader(f"the last known result is {age_s:.0f} s old, which exceeds ?max_stale")
     return run
@@ -142,14 +145,13 @@ def _age_s(reads: Reads) -> float:
     return max((result.age_s for result in reads.results), default=0.0)
 
 
-async def _block(run: _Run, began: float) -> _Run:
+async def _block(own: Reads, run: _Run, began: float) -> _Run:
     """Run the handler until its result is newer than the client's, or until the request's wait time is over."""
     now = asyncio.get_running_loop().time
-    wait_s = run.reads.options.wait_s * (1 + random.random() / 16)  # noqa: S311 - spreads clients
+    wait_s = own.options.wait_s * (1 + random.random() / 16)  # noqa: S311 - spreads clients
     deadline = now() + wait_s - (time.monotonic() - began)
-    if run.reads.is_provisional and run.progress > 0:
-        run = await _run(run.reads.again(Stage.FINAL))
-    own = run.reads.again(Stage.ARRIVED)  # a later run may be that of an equal request
+    if own.dependencies[0].is_provisional and run.progress > 0:
+        run = await _run(own.again())
     baseline = None  # the content at the client's index, once known
     pause_s = 0.0
     while (progress := run.progress) <= 0 or run.content == baseline:
@@ -158,7 +160,7 @@ async def _block(run: _Run, began: float) -> _Run:
         if pause_s:
             await asyncio.sleep(min(pause_s, POLL_S, deadline - now()))
         if now() >= deadline or not await _wait_while_allowed(own, run.reads, deadline):
-            return await _run(own.again(Stage.FINAL))
+            return await _run(own.again())
         earlier = run.reads.dependencies
         woken_at = now()
         run = await _run_woken(own, earlier)
@@ -172,10 +174,10 @@ async def _run_woken(reads: Reads, earlier: list[Dependency]) -> _Run:
     """Run the handler after a change. Equal requests that one watch wakes together share a run."""
     watch = earlier[0].watch
     if watch is None or len(earlier) > 1 or not reads.route.shares_responses:
-        return await _run(reads.again(Stage.WOKEN, earlier))
+        return await _run(reads.again(earlier))
     key = watch, watch.version, reads.request.target
     if key not in _woken_runs:
-        run = await _run(reads.again(Stage.WOKEN, earlier))
+        run = await _run(reads.again(earlier))
         if run.reads.plain_response is None or run.reads.plain_response is not run.outcome:
             return run
         _woken_runs[key] = run.reads, run.reads.plain_response, _headers(run)
@@ -192,7 +194,7 @@ async def _wait_while_allowed(own: Reads, latest: Reads, deadline: float) -> boo
     try:
         return await _wait_for_change(latest, deadline)
     except Denied:
-        if (await _run(own.again(Stage.FINAL))).outcome.status == 403:
+        if (await _run(own.again())).outcome.status == 403:
             raise
     await asyncio.sleep(min(POLL_S, deadline - asyncio.get_running_loop().time()))
     return False
@@ -203,7 +205,7 @@ async def _wait_for_change(reads: Reads, deadline: float) -> bool:
     now = asyncio.get_running_loop().time
     watches = {one: one.source.results.live(one.query, token=reads.request.token) for one in reads.dependencies}
     first = reads.dependencies[0]
-    if len(watches) == 1 and not first.is_optional:  # the watch wakes these waiters in batches
+    if len(watches) == 1 and first.role != "optional":  # the watch wakes these waiters in batches
         if watches[first] is not first.watch:
             return await watches[first].ready(deadline - now())
         return await watches[first].wait_change(first.version, deadline - now())
@@ -218,12 +220,12 @@ async def _wait_for_any(reads: Reads, watches: dict[Dependency, Live[object]], d
     with ExitStack() as subscriptions:
         for watch in watches.values():
             subscriptions.callback(watch.on_change(changed.set))
-        if reads.dependencies[0].is_optional:
+        if reads.dependencies[0].role == "optional":
             subscriptions.callback(reads.agent.datacenters.on_change(changed.set))
         while now() < deadline:
             if await wait_at_most(min(deadline - now(), POLL_S), changed.wait()):
                 return True
-            if any(one.is_optional and not one.agrees_with(watch) for one, watch in watches.items()):
+            if any(one.role == "optional" and not one.agrees_with(watch) for one, watch in watches.items()):
                 return True
     return False
 
@@ -241,7 +243,7 @@ def _headers(run: _Run) -> dict[str, str]:
         if one.result is not None and one.result.age_s:
             contact_ms = max(int(headers["X-Consul-LastContact"]), math.ceil(one.result.age_s * 1000))
             headers["X-Consul-LastContact"] = str(contact_ms)
-            if one.result.is_from_watch and not one.is_optional and not isinstance(one.source, Peer):
+            if one.result.is_from_watch and one.role != "optional" and not isinstance(one.source, Peer):
                 headers["X-Consul-KnownLeader"] = "false"
     if options.cached or isinstance(reads.source, Peer):
         headers |= _cache_headers(run)
@@ -272,6 +274,6 @@ def _fast_read(reads: Reads) -> FastRead | None:
         plain = (reads.request, reads.route, reads.plain) if reads.plain else None
         return FastRead(result.rows, options.mode, plain)
     if isinstance(result.rows, Live) and not isinstance(reads.source, Peer):  # a peer's watch does not report its age
-        has_acls = reads.agent.may_have_acls and not reads.is_public
+        has_acls = reads.agent.may_have_acls and not options.is_public
         return FastRead(Moment(result.rows, has_acls=has_acls), "rights" if has_acls else None)
     return None

@@ -7,14 +7,17 @@ proxy snapshot, a local service or a log line wait only on the agent, so the age
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from typing import TypeVar
 
 from rostra.agent.cluster.access.token_watches import TokenState
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import May, check_permissions
 from rostra.agent.http.blocking.driver import run_handler
+from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request, Response, Route
+from rostra.wire.errors import Denied
 
 T = TypeVar("T")
 
@@ -38,7 +41,23 @@ async def blocking_answer(request: Request, route: Route, agent: Agent) -> Respo
             await check_permissions(request, agent, route.may)
 
 
-async def next_piece(request: Request, agent: Agent, may: May, piece: Awaitable[bytes | None]) -> bytes | None:
+async def while_allowed(
+    request: Request, agent: Agent, may: May, pieces: AsyncGenerator[bytes]
+) -> AsyncGenerator[bytes]:
+    """Yield the chunks of a streamed response, and stop when the caller loses the permission to read it.
+
+    `may` is the route's ACL check, which is repeated before each chunk. Raises Denied if it fails.
+    """
+    async with aclosing(pieces):
+        try:
+            while (piece := await _next_piece(request, agent, may, anext(pieces, None))) is not None:
+                await check_permissions(request, agent, may)
+                yield piece
+        except HttpError as e:
+            raise Denied(e.message) if e.status == 403 else e from None
+
+
+async def _next_piece(request: Request, agent: Agent, may: May, piece: Awaitable[bytes | None]) -> bytes | None:
     """Return the next piece of a streamed response, or None at its end or when the token loses the permission."""
     try:
         return await _unless(request, agent, piece, lambda now: not may(now.can, request, agent))

@@ -30,6 +30,8 @@ from rostra.wire.errors import NoLeader
 CHECK_EVERY_S = 0.1
 #: The interval at which the reads that concern no lock are examined again.
 REVIEW_EVERY_S = 1.0
+#: The pause before a request is repeated. It may delay the holder's error by as much.
+REPEAT_AFTER_S = 0.2
 #: The limit on watches that are examined in one step of the event loop.
 _WATCHES_PER_STEP = 16
 #: A holder sends its next request within this time, which exceeds the longest blocking query.
@@ -72,7 +74,8 @@ class LockClients:
     """The waiting requests that may monitor a lock. They share one timer.
 
     `results_of(datacenter)` returns the results of a linked datacenter, or else those of this one. `on_overdue` must
-    take retries off the fast path, where they would wait for a leader.
+    take retries off the fast path, where they would wait for a leader. `on_repeat` must extend the deadline of the
+    current task's request.
     """
 
     def __init__(
@@ -82,12 +85,14 @@ class LockClients:
         results_of: Callable[[str], Results],
         on_overdue: Callable[[], None],
         locks: KnownLocks,
+        on_repeat: Callable[[], None] = lambda: None,
     ) -> None:
         self._contact = contact
         self._tasks = tasks
         self._results_of = results_of
         self._on_overdue = on_overdue
         self._locks = locks
+        self._on_repeat = on_repeat
         self._home = self._new_lease(results_of(""), was_granted=False)
         self._remote: dict[str, Lease] = {}  # by datacenter
         self._waiting: dict[asyncio.Timeout, Request] = {}  # these are in no group yet
@@ -105,34 +110,45 @@ class LockClients:
         have_stopped = self._contact.now() - self._home.started_at >= self._contact.lease_s + WIND_DOWN_S
         return (self._has_served or self._locks.has_acquisitions) and not have_stopped
 
-    def may_repeat(self, request: Request) -> bool:
+    async def serve(self, request: Request, attempt: Callable[[], Awaitable[Response]]) -> Response:
+        """Return the result of `attempt()`. Raises NoLeader if the lease expires first.
+
+        Consul's Go client stops renewing a session if a renewal fails more than one TTL after the last success. So an
+        attempt that finds no leader is repeated for as long as a raised `session_failure_timeout` protects the lock.
+        """
+        self._has_served = True
+        while True:
+            if request.method == "PUT" or (request.query.has("consistent") and request.query.has("index")):
+                systemd.shorten_watchdog(FROZEN_S, for_s=HOLDER_S)
+            if not self._is_checking:
+                self._check_later(CHECK_EVERY_S)
+            interrupt = asyncio.timeout(None)
+            try:
+                async with interrupt:
+                    self._waiting[interrupt] = request
+                    return await attempt()
+            except TimeoutError:
+                if not interrupt.expired():
+                    raise
+                if not self._may_repeat(request):
+                    raise NoLeader from None
+            except NoLeader:
+                if not self._may_repeat(request):
+                    raise
+            finally:
+                if self._waiting.pop(interrupt, None) is None:
+                    self._leave_group(interrupt)
+                del interrupt  # it refers to the task, whose exception refers to this frame
+            self._on_repeat()
+            await asyncio.sleep(REPEAT_AFTER_S)
+
+    def _may_repeat(self, request: Request) -> bool:
         """Return whether the agent has no leader, and a raised `session_failure_timeout` still protects the lock."""
         lease = self._lease_of(request.query.get("dc"))
         if self._contact.phase is Phase.CURRENT or self._duration_s(lease) <= LEASE_S:
             return False
         lease.keep()
         return not self._has_expired(lease, lease.started_at)
-
-    async def serve(self, request: Request, serving: Awaitable[Response]) -> Response:
-        """Return the result of `serving`. Raises NoLeader if the lease expires first."""
-        self._has_served = True
-        if request.method == "PUT" or (request.query.has("consistent") and request.query.has("index")):
-            systemd.shorten_watchdog(FROZEN_S, for_s=HOLDER_S)
-        if not self._is_checking:
-            self._check_later(CHECK_EVERY_S)
-        interrupt = asyncio.timeout(None)
-        try:
-            async with interrupt:
-                self._waiting[interrupt] = request
-                return await serving
-        except TimeoutError:
-            if interrupt.expired():
-                raise NoLeader from None
-            raise
-        finally:
-            if self._waiting.pop(interrupt, None) is None:
-                self._leave_group(interrupt)
-            del interrupt  # it refers to the task, whose exception refers to this frame
 
     def _check_later(self, delay_s: float) -> None:
         self._is_checking = True

@@ -10,27 +10,22 @@ import asyncio
 import time
 from contextlib import suppress
 
-from rostra.agent.cluster.caching.known_locks import KeyQuery
-from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.contact import Phase
-from rostra.agent.cluster.interface import Barrier
 from rostra.agent.context import Agent
 from rostra.agent.http.blocking.driver import run_handler
 from rostra.agent.http.fast_path.fast_reads import FastReads
 from rostra.agent.http.fast_path.first_reads import FirstReads
-from rostra.agent.http.reading.read_options import ReadOptions, age_s_max, read_options
-from rostra.agent.http.reading.sources import Result, Source
+from rostra.agent.http.reading.read_options import ReadOptions, read_options
+from rostra.agent.http.reading.sources import STATUS_PATHS, StoredSource, choose_source, may_use_store
 from rostra.agent.http.routing import Request, Response, Route
-from rostra.agent.offline.api_reads import Answer, unavailable
+from rostra.agent.offline.api_reads import Answer
 from rostra.agent.offline.outage import IN_USE_S
 from rostra.agent.offline.state import OfflineState
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.runtime.concurrency.tasks import wait_at_most
-from rostra.server.state.engine.protocols import Query
 from rostra.wire.errors import Denied, NoLeader, RostraError
 
-_STATUS = frozenset(("/v1/status/leader", "/v1/status/peers"))
-STORED_PATHS = _STATUS | {
+STORED_PATHS = STATUS_PATHS | {
     "/v1/kv/{key}",
     "/v1/catalog/services",
     *(f"/v1/catalog/{kind}/{{service}}" for kind in ("service", "connect")),
@@ -43,38 +38,6 @@ STEP_S = 0.0001
 LOWER_INDEX_S = 1.0
 #: How long a read waits after an outage until the catalog has this host's local changes.
 SETTLE_S = 3.0
-
-
-class StoredSource(Source):
-    """The stored state, as the source of one request."""
-
-    def __init__(self, agent: Agent, offline: OfflineState, request: Request) -> None:
-        super().__init__(agent, agent.datacenter, agent.results)
-        self.answer: Answer | None = None
-        self._offline = offline
-        self._request = request
-
-    def look_up(self, query: Query[object]) -> tuple[Answer, float]:
-        """Return the stored answer and its age. Raises Denied or NoLeader."""
-        request = self._request
-        config = self.agent.config
-        if config.acl_enabled and config.acl_down_policy == "deny":
-            raise unavailable('acl.down_policy is "deny", so the stored state is not used')
-        answer = self._offline.reads.answer(query, request.token)
-        if isinstance(query, KeyQuery) and self.agent.known_locks.may_concern_stored(query, answer.rows):
-            raise unavailable("this read can concern a lock or semaphore, so the stored state is not used")
-        age_s = max(self._offline.outage.age_s(answer.record), self.agent.contact.without_leader_s(), 0.001)
-        if request.query.has("cached") and age_s > age_s_max(request):
-            raise unavailable("the stored state is older than Cache-Control: max-age")
-        if 0 < read_options(request, self.agent).stale_s_max < age_s:
-            raise unavailable("the stored state is older than ?max_stale")
-        return answer, age_s
-
-    async def read(self, query: Query[object], token: str, options: ReadOptions, watch: Live[object] | None) -> Result:
-        self.answer, age_s = self.look_up(query)
-        self._request.is_stored = True
-        rows = self.answer.rows
-        return Result(rows, rows.index, Barrier(rows.index, False, 0, age_s), age_s)
 
 
 class OfflineReads:
@@ -96,14 +59,16 @@ class OfflineReads:
         assert task is not None
         problem = ""
         while True:
-            if outage.phase >= Phase.OUTAGE and self._may_use_store(request, route):
+            source = choose_source(request, route, self._agent, self._offline)
+            if isinstance(source, StoredSource):
                 try:
-                    if response := await self._from_store(request, route, began):
+                    if response := await self._from_store(request, route, source, began):
                         return response
                 except NoLeader as error:
                     if request.is_stored:  # `LockClients` has spared it, so it must not wait
                         raise
                     problem = error.message
+                source = choose_source(request, route, self._agent)
                 request.waited_s = time.monotonic() - began
             if request.is_stored or outage.has_unsynced_changes:
                 if request.is_stored or outage.phase is Phase.CURRENT:
@@ -113,7 +78,7 @@ class OfflineReads:
             if not problem:
                 self._waiting[task] = request, route
             try:
-                return await run_handler(request, route, self._agent)
+                return await run_handler(request, route, self._agent, source)
             except asyncio.CancelledError:
                 if task not in self._interrupted or task.uncancel():
                     raise
@@ -128,37 +93,23 @@ class OfflineReads:
             await asyncio.sleep(RETRY_S)
             request.waited_s = time.monotonic() - began
 
-    def _may_use_store(self, request: Request, route: Route) -> bool:
-        query = request.query
-        config = self._agent.config
-        if query.has("consistent") or query.has("why") or query.get("peer") or query.get("dc") == "*":
-            return False
-        if self._offline.is_discarded:
-            return False
-        if route.path in _STATUS:
-            return config.offline_http and not config.server
-        if read_options(request, self._agent).mode == "stale":
-            return not self._offline.has_usable_server
-        return config.offline_http or query.has("cached")
-
     def _has_answer(self, request: Request, route: Route) -> bool:
         with suppress(RostraError):
-            if self._may_use_store(request, route):
+            if may_use_store(request, route, self._agent, self._offline):
                 if request.last_query is None:
-                    return route.path in _STATUS
+                    return route.path in STATUS_PATHS
                 StoredSource(self._agent, self._offline, request).look_up(request.last_query)
                 return True
         return False
 
-    async def _from_store(self, request: Request, route: Route, began: float) -> Response | None:
+    async def _from_store(self, request: Request, route: Route, source: StoredSource, began: float) -> Response | None:
         """Respond from the stored state, after a change if the request blocks. Return None if a leader responds."""
         offline = self._offline
         options = read_options(request, self._agent)
-        source = request.source = StoredSource(self._agent, offline, request)
         try:
             while offline.outage.phase >= Phase.OUTAGE:
                 changed = offline.changed
-                response = await run_handler(request, route, self._agent)
+                response = await run_handler(request, route, self._agent, source)
                 left_s = began + _hold_s(options, source.answer) - time.monotonic()
                 if left_s <= 0:
                     if options.cached:
@@ -169,8 +120,6 @@ class OfflineReads:
         except Denied:
             if not await offline.finds_leader():
                 raise
-        finally:
-            request.source = None
         return None
 
     async def _await_return(self, request: Request) -> None:

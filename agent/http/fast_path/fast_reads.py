@@ -32,7 +32,7 @@ from rostra.agent.cluster.caching.read_batches import BegunReads
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.http.protocol.parser import RequestHead
 from rostra.agent.http.protocol.reply import CONNECTION_LINES, date_line, start_of_head
-from rostra.agent.http.reading.plain_read import PlainRead
+from rostra.agent.http.reading.reads import PlainRead
 from rostra.agent.http.routing import Request, Response, Route
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.concurrency.slices import free_in_slices

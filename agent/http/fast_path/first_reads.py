@@ -1,4 +1,4 @@
-"""Fast path for first reads: a plain read (`plain_read.py`) goes from its connection to the batch of reads and back.
+"""Fast path for first reads: a plain read (`PlainRead`) goes from its connection to the batch of reads and back.
 
 A request without its key or name is a *form*. Once the normal path has served a plain read, a request of the same form
 needs no parsing, routing or handler: only its query differs.
@@ -32,9 +32,9 @@ from rostra.agent.http.fast_path.fast_reads import (
 from rostra.agent.http.fast_path.fast_writes import KEY_BYTES_MAX, PLAIN_KEY
 from rostra.agent.http.protocol.compression import BYTES_MIN as COMPRESSED_BYTES_MIN
 from rostra.agent.http.protocol.parser import RequestHead
-from rostra.agent.http.reading.plain_read import PlainRead, rows_response
 from rostra.agent.http.reading.read_headers import anonymous, consistency_headers
 from rostra.agent.http.reading.read_options import read_options
+from rostra.agent.http.reading.reads import PlainRead, rows_response
 from rostra.agent.http.routing import Request, Route
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.observability.metrics import Histogram

@@ -26,6 +26,7 @@ class ReadOptions(Struct, frozen=True):
     cached: bool = False
     age_s_max: float = math.inf  # of a cached result
     stale_s_max: float = 0.0  # 0: no limit
+    is_public: bool = False  # a cached result needs no permission check
 
 
 _PLAIN = ReadOptions()

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Sequence
-from enum import Enum, auto
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -21,10 +20,9 @@ from rostra.agent.cluster.caching.row_set import Rendered, Rendering, RowSet
 from rostra.agent.cluster.interface import Barrier, Mode
 from rostra.agent.context import Agent
 from rostra.agent.http.reading.explain import explained, with_source
-from rostra.agent.http.reading.plain_read import PlainRead, rows_response
 from rostra.agent.http.reading.read_options import ReadOptions, age_s_max, compile_filter, read_options
-from rostra.agent.http.reading.sources import Result, Source
-from rostra.agent.http.routing import Request, Response, Route
+from rostra.agent.http.reading.sources import Dependency, Result, Role, Source, Stage, choose_watch, reuse_earlier
+from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, text_response
 from rostra.agent.views.api_json import filtered
 from rostra.agent.views.near import OF_NODES, OWN_NODE, Nearness, apart, nearest_first, nearness, pieces_in
 from rostra.runtime.parsing.filter import conditions
@@ -33,40 +31,25 @@ from rostra.server.state.engine.protocols import Query
 _NARROWING = frozenset(("explain", "filter", "near", "peer"))
 
 
-class Stage(Enum):
-    """Why the handler of a blocking query runs. This decides whether a watch may supply the rows."""
+class PlainRead(Struct, eq=False):
+    """The way from the key or name at the end of a path to the response. Pass it to `Reads.answer_plain`.
 
-    ARRIVED = auto()  # to find out whether the request has to wait
-    WOKEN = auto()  # a watch has changed
-    FINAL = auto()  # to respond as a read that does not block would
-
-
-class Dependency(Struct, eq=False):
-    """A query that a handler has run. `version` and `epoch` are those of its `watch` before the rows were read.
-
-    The response can do without an optional one, whose `problem` says why its result is missing or old.
+    If the route `shares_responses`, later requests for other names skip the handler
+    (`agent/http/fast_path/first_reads.py`). So unless a request blocks, the handler must use the name for nothing else,
+    and must return the response unchanged.
     """
 
-    source: Source
-    query: Query[object]
-    result: Result | None = None
-    watch: Live[object] | None = None
-    version: int = 0
-    epoch: int = 0
-    is_optional: bool = False
-    problem: str = ""
-
-    def agrees_with(self, watch: Live[object]) -> bool:
-        """Return whether the result and the watch are both current, or both not."""
-        return watch.is_current == (self.result is not None and not self.result.age_s)
+    query_for: Callable[[str], Query[object]]
+    view: Rendering  # its `join` must return a small body at once
+    missing: str | None = None  # if given, an empty result is a 404 with this text
+    headers: dict[str, str] | None = None
+    headers_for: Callable[[bytes], dict[str, str]] | None = None  # returns the headers that depend on the body
+    on_missing: Callable[[str, int], None] | None = None  # gets the name and index of a 404, unless the request blocks
 
 
 class Reads:
     """The reads of one run of a handler."""
 
-    stage = Stage.ARRIVED
-    #: The dependencies of the run before a watch changed.
-    earlier: Sequence[Dependency] = ()
     #: The highest index that the response may report.
     index_max = sys.maxsize
     #: An index that the handler has computed by its own rule. It has no order: a request waits while it is equal.
@@ -77,10 +60,9 @@ class Reads:
     plain_response: Response | None = None
     #: The declaration that `answer_plain` was given.
     plain: PlainRead | None = None
-    #: True if the rows are from a watch that may be behind. They then only show whether the request has to wait.
-    is_provisional = False
     has_untracked_input = False
-    is_public = False
+    _is_public = False
+    _stage = Stage(is_first=True)
     _options: ReadOptions | None = None
 
     def __init__(self, request: Request, route: Route, agent: Agent, source: Source) -> None:
@@ -90,12 +72,11 @@ class Reads:
         self.source = source
         self.dependencies: list[Dependency] = []
 
-    def again(self, stage: Stage, earlier: Sequence[Dependency] = ()) -> Reads:
-        """Return an empty record for the next run of the handler."""
+    def again(self, earlier: Sequence[Dependency] = ()) -> Reads:
+        """Return an empty record for the driver's next run of the handler. `earlier` is as in `Stage`."""
         reads = Reads(self.request, self.route, self.agent, self.source)
         reads._options = self._options
-        reads.stage = stage
-        reads.earlier = earlier
+        reads._stage = Stage(earlier=earlier)
         return reads
 
     @property
@@ -103,7 +84,7 @@ class Reads:
         """The request's options, without those that the route does not support. Raises BadRequest."""
         if self._options is None:
             options = read_options(self.request, self.agent)
-            if self.request.source is not None:  # `OfflineReads` does the waiting
+            if self.source.is_stored:  # `OfflineReads` does the waiting
                 options = ReadOptions("stale")
             elif self.request.waited_s:
                 options = replace(options, wait_s=max(0.0, options.wait_s - self.request.waited_s))
@@ -111,14 +92,14 @@ class Reads:
                 options = replace(options, index=0)
             if options.cached and not options.index and self.route.accepts("index"):
                 options = replace(options, age_s_max=age_s_max(self.request))
-            if self.is_public or (options.cached and not self.route.accepts("cached")):
-                options = replace(options, cached=self.is_public)
+            if self._is_public or (options.cached and not self.route.accepts("cached")):
+                options = replace(options, cached=self._is_public, is_public=self._is_public)
             self._options = options
         return self._options
 
     def serve_from_cache(self) -> None:
         """Treat every request as `?cached`, without a permission check. Call this first, and only for public data."""
-        self.is_public = True
+        self._is_public = True
 
     def untracked(self) -> None:
         """Record that the body also depends on the time, or on state that no query reads."""
@@ -130,15 +111,19 @@ class Reads:
         `?cached` without an index gets the rows of a watch, which may change at any `await`. Watches advance
         independently, so without `may_cache` they are used only while the servers are unreachable.
         """
-        query = self.source.adapt(query)
-        watch = await self.cached_watch(self.source, query) if not self.options.index else None
-        if watch is not None and watch.is_current and not may_cache:
-            watch = None
         options = replace(self.options, mode=mode) if mode else self.options
-        dependency = self.begin_read(self.source, query)
-        dependency.result = await self.source.read(query, self.request.token, options, watch)
-        self.dependencies.append(dependency)
-        return dependency.result.rows
+        result = await self._read(self.source.adapt(query), "cached input" if may_cache else "input", options)
+        return result.rows
+
+    async def last_watched_rows(self, query: Query[object]) -> RowSet[object] | None:
+        """Return the rows that the watch of a blocking query has received, or None. Call it after a failed read."""
+        read = self.begin_read(self.source, query, "fallback")
+        watch = await self.choose_watch(read)
+        if watch is None:
+            return None
+        read.result = await self.source.read(query, self.request.token, self.options, watch)
+        self.dependencies.append(read)
+        return read.result.rows
 
     async def all(self, *queries: Query[object]) -> list[RowSet[object]]:
         """Run the queries concurrently; see `rows`."""
@@ -169,7 +154,8 @@ class Reads:
             near = self.request.query.get("near") if type(query) in OF_NODES else ""
         if adapt is not None:
             view = adapt(view)
-        result, rendered = await self._render(query, apart(view) if near else view)
+        result = await self._read(query, "answer", options)
+        rendered = await self._render(result, apart(view) if near else view)
         body = self.content = rendered.body
         if near:
             body = await self.nearest_first(view, body)
@@ -210,7 +196,7 @@ class Reads:
     async def nearest_first(self, view: Rendering, body: bytes) -> bytes:
         """Sort a body that `apart(view)` has rendered by `?near`. As in Consul, the order is not tracked."""
         near = self.request.query.get("near")
-        if self.request.source is not None:  # coordinates are not stored
+        if self.source.is_stored:  # coordinates are not stored
             order = Nearness(self.agent.near_node if near == OWN_NODE else near, {})
         else:
             order = await nearness(self.source.results, near, own=self.agent.near_node, token=self.request.token)
@@ -242,58 +228,53 @@ class Reads:
         if len(self.dependencies) == 1 and (only := self.dependencies[0].result):
             return only.barrier
         results = self.results
-        if self.dependencies[0].is_optional:
+        if self.dependencies[0].role == "optional":
             return results[0].barrier
         return max((result.barrier for result in reversed(results)), key=lambda barrier: barrier.age_s or 0.0)
 
-    def begin_read(self, source: Source, query: Query[object]) -> Dependency:
-        """Note the state of the query's watch before a read, so that a later change is in the read or ends the wait."""
+    def begin_read(self, source: Source, query: Query[object], role: Role) -> Dependency:
+        """Return the record of a read that is about to begin."""
         self.request.last_query = query
-        if self.options.index and (watch := source.results.live_if_ready(query, token=self.request.token)):
-            return Dependency(source, query, None, watch, watch.version, watch.epoch)
-        return Dependency(source, query)
+        read = Dependency(source, query, role)
+        if self.options.index:
+            read.note_watch(self.request.token)
+        return read
 
-    async def cached_watch(self, source: Source, query: Query[object]) -> Live[object] | None:
-        """Return the watch that answers a `?cached` request, or None."""
-        options = self.options
-        if not options.cached:
-            return None
-        has_acls = self.agent.may_have_acls and not self.is_public
-        watch = await source.results.cached(query, token=self.request.token, has_acls=has_acls)
-        return watch if watch is not None and watch.age_s <= options.age_s_max else None
+    async def choose_watch(self, read: Dependency) -> Live[object] | None:
+        """Return the watch that supplies the rows of `read`, or None to fetch them."""
+        return await choose_watch(read, self.dependencies, self._stage, self.request.token, self.options)
 
-    async def _render(self, query: Query[object], view: Rendering) -> tuple[Result, Rendered]:
-        """Read and render the rows. Watches advance independently, so their rows are never mixed with fetched ones."""
-        options = self.options
-        dependency = self.begin_read(self.source, query)
-        watch = None
-        if options.index and not self.dependencies:
-            watch = dependency.watch if self.earlier else await self._watch_unless_woken(query, dependency.watch)
-        elif options.cached and not options.index:
-            watch = await self.cached_watch(self.source, query)
-            if not all(result.is_from_watch for result in self.results):
-                watch = None
+    async def reuse_earlier(self, read: Dependency) -> bool:
+        """Complete an optional read without asking its site, and return whether that was possible."""
+        return await reuse_earlier(read, self._stage, self.request.token, self.options)
+
+    async def _read(self, query: Query[object], role: Role, options: ReadOptions) -> Result:
+        """Read the rows from the request's source, and record the read."""
         token = self.request.token
-        result = dependency.result = await self.source.read(query, token, options, watch)
+        read = self.begin_read(self.source, query, role)
+        watch = await choose_watch(read, self.dependencies, self._stage, token, options)
+        read.result = await self.source.read(query, token, options, watch)
+        self.dependencies.append(read)
+        return read.result
+
+    async def _render(self, result: Result, view: Rendering) -> Rendered:
+        """Render the result of the last read as the response's body."""
+        read = self.dependencies[-1]
+        rows = result.rows
         offline = self.agent.offline
         if offline is not None and offline.is_enabled and type(self.source) is Source:
-            offline.reads.note(query, token, result.rows)
-        self.dependencies.append(dependency)
-        rows = result.rows
-        watch = dependency.watch
+            offline.reads.note(read.query, self.request.token, rows)
+        watch = read.watch
         if watch is not None and isinstance(rows, Entry) and watch.index == rows.index and await watch.confirm(rows):
             rows = watch  # it has the same rows, and has encoded them already
         rendered, result.index = await rows.render(view)
         if result.is_from_watch and rows.rendered(view) is not rendered:
             self.untracked()  # the watch has changed while the body was joined
-        return result, rendered
+        return rendered
 
-    async def _watch_unless_woken(self, query: Query[object], watch: Live[object] | None) -> Live[object] | None:
-        """Return the watch that supplies the rows of a blocking query's first or final run, or None to fetch them."""
-        if self.stage is Stage.FINAL and (watch is None or watch.index < self.options.index):
-            return None  # a watch can lag behind the client's last read
-        trusted = await self.source.trusted_watch(query, self.request.token, self.options)
-        if trusted is not None or self.stage is Stage.FINAL:
-            return trusted
-        self.is_provisional = watch is not None and watch.is_current and watch.index <= self.options.index
-        return watch if self.is_provisional else None
+
+def rows_response(body: bytes, count: int, missing: str | None, headers: dict[str, str] | None) -> Response:
+    """Return the response with a body of `count` rows. `missing` and `headers` are as in `PlainRead`."""
+    if missing is not None and not count:
+        return text_response(missing, status=404, headers=headers) if missing else Response(404)
+    return Response(200, body, {"Content-Type": JSON_TYPE, **(headers or {})})

@@ -14,8 +14,8 @@ from msgspec import Struct
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.interface import Mode
-from rostra.agent.http.reading.reads import Dependency, Reads
-from rostra.agent.http.reading.sources import Peer, Result, Source, source_named
+from rostra.agent.http.reading.reads import Reads
+from rostra.agent.http.reading.sources import Dependency, Peer, Result, Source, source_named
 from rostra.agent.views.link_problem import link_problem, printable
 from rostra.dns.datacenters import SILENT, UNREACHABLE
 from rostra.dns.name import PEER
@@ -53,18 +53,10 @@ async def read_site(reads: Reads, name: str, query: Query[object]) -> SiteRead:
     source = source_named(reads.agent.home, name)
     if source is None:
         return SiteRead(name, problem="it is not linked")
-    read = reads.begin_read(source, source.adapt(query))
-    read.is_optional = True
+    read = reads.begin_read(source, source.adapt(query), "optional")
     reads.dependencies.append(read)
-    earlier = next((one for one in reads.earlier if one.source.results is source.results), None)
-    watch = read.watch
-    if earlier is None or watch is None or not earlier.agrees_with(watch):
+    if not await reads.reuse_earlier(read):
         await _read(reads, read)
-    elif earlier.result is not None and watch.is_current and (watch.index >= earlier.result.index or watch.epoch):
-        read.result = await source.read(read.query, reads.request.token, reads.options, watch)
-    else:  # the watch has nothing newer, and the site's condition is the same
-        read.result = earlier.result
-        read.problem = earlier.problem
     return SiteRead(name, source, read.result, read.problem)
 
 
@@ -75,7 +67,7 @@ async def _read(reads: Reads, read: Dependency) -> None:
     may_be_old = reads.options.cached or reads.options.mode == "stale" or isinstance(source, Peer)
     try:
         if may_be_old or not problem:
-            read.result = await _unless_silent(reads, source, read.query)
+            read.result = await _unless_silent(reads, read)
     except RostraError as e:
         problem = problem or printable(e.message)
     if read.result is None:
@@ -84,13 +76,14 @@ async def _read(reads: Reads, read: Dependency) -> None:
         read.problem = problem or UNREACHABLE
 
 
-async def _unless_silent(reads: Reads, source: Source, query: Query[object]) -> Result | None:
+async def _unless_silent(reads: Reads, read: Dependency) -> Result | None:
+    source = read.source
     link = source.agent.datacenters.links().get(source.name)
     try:
         async with asyncio.timeout(PATIENCE_S + (ROUND_TRIPS * link.rtt_us / 1e6 if link else 0.0)):
-            watch = await reads.cached_watch(source, query)
+            watch = await reads.choose_watch(read)
             if watch is not None or source.results not in _silent:
-                return await source.read(query, reads.request.token, reads.options, watch)
+                return await source.read(read.query, reads.request.token, reads.options, watch)
     except TimeoutError:
         if source.results not in _silent:
             _silent.add(source.results)

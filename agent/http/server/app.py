@@ -11,8 +11,8 @@ import asyncio
 import os
 import ssl
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -24,11 +24,11 @@ from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.access import READS, AccessRules
 from rostra.agent.http.admission.auth_throttle import DENIED_PER_SECOND, AuthThrottle
-from rostra.agent.http.admission.permissions import May, anybody, at_servers, check_permissions, owner
+from rostra.agent.http.admission.permissions import anybody, at_servers, check_permissions, owner
 from rostra.agent.http.admission.private_socket import for_peer
 from rostra.agent.http.admission.rate_limit import BlockingQueryLimit, RequestRateLimit, RpcRateLimit, TooManyRequests
 from rostra.agent.http.blocking.driver import run_handler
-from rostra.agent.http.blocking.interrupt import blocking_answer, next_piece
+from rostra.agent.http.blocking.interrupt import blocking_answer, while_allowed
 from rostra.agent.http.blocking.lock_clients import LockClients, may_monitor_lock
 from rostra.agent.http.blocking.offline_reads import STORED_PATHS, OfflineReads
 from rostra.agent.http.consul_api import respond
@@ -74,14 +74,12 @@ from rostra.runtime.observability.log import RateLimited, get
 from rostra.runtime.observability.metrics import Histogram
 from rostra.runtime.process import stored_sockets
 from rostra.runtime.tls import listener as tls_port
-from rostra.wire.errors import Denied, NoLeader
+from rostra.wire.errors import Denied
 from rostra.wire.reasons import Reason
 
 log = get("http")
 
 REQUEST_S = 30.0
-#: The pause before a lock holder's request is repeated. It may delay the holder's error by as much.
-LOCK_RETRY_S = 0.2
 #: The time that a typical read takes until it first waits.
 READ_STEP_S = 0.00005
 #: Refusals are logged at most this often for each address, with a count of those skipped.
@@ -107,8 +105,9 @@ class HttpServer:
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
         self.fast_reads = FastReads(agent.results, agent.metrics)
         self._tasks = Tasks("http")
+        extend_deadline = partial(self._deadlines.extend, REQUEST_S)
         self.lock_clients = LockClients(
-            agent.contact, self._tasks, self._results_of, self.fast_reads.clear, agent.known_locks
+            agent.contact, self._tasks, self._results_of, self.fast_reads.clear, agent.known_locks, extend_deadline
         )
         self._histograms: dict[str, Histogram] = {}
         self.first_reads = FirstReads(agent, self._routes, self.fast_reads, self._histogram)
@@ -327,20 +326,11 @@ class HttpServer:
             route = for_peer(route, request, self._agent.config)
         if is_streamed:
             request.pieces = self._pieces(connection, head, route)
-        is_lock_client = may_monitor_lock(request, route) and self._needs_servers(request, route)
-        while True:
-            serving = self._serve(connection, request, route)
-            if is_lock_client:
-                serving = self.lock_clients.serve(request, serving)
-            try:
-                return await serving, f"{method} {route.path}"
-            except NoLeader:
-                # Consul's Go client stops renewing a session if a renewal fails more than one TTL after the last
-                # success. So the request is repeated for as long as a raised failure timeout protects the lock.
-                if not (is_lock_client and self.lock_clients.may_repeat(request)):
-                    raise
-            self._deadlines.extend(REQUEST_S)
-            await asyncio.sleep(LOCK_RETRY_S)
+        if may_monitor_lock(request, route) and self._needs_servers(request, route):
+            response = await self.lock_clients.serve(request, partial(self._serve, connection, request, route))
+        else:
+            response = await self._serve(connection, request, route)
+        return response, f"{method} {route.path}"
 
     def _results_of(self, datacenter: str) -> Results:
         site = self._agent.datacenters.known_site(datacenter)
@@ -430,23 +420,8 @@ class HttpServer:
                 break
             response = await run_handler(request, route, agent)
         if response.pieces is not None:
-            response.pieces = self._while_allowed(request, agent, may, response.pieces)
+            response.pieces = while_allowed(request, agent, may, response.pieces)
         return response
-
-    async def _while_allowed(
-        self, request: Request, agent: Agent, may: May, pieces: AsyncGenerator[bytes]
-    ) -> AsyncGenerator[bytes]:
-        """Yield the chunks of a streamed response, and stop when the caller loses the permission to read it.
-
-        `may` is the route's ACL check, which is repeated before each chunk. Raises Denied if it fails.
-        """
-        async with aclosing(pieces):
-            try:
-                while (piece := await next_piece(request, agent, may, anext(pieces, None))) is not None:
-                    await check_permissions(request, agent, may)
-                    yield piece
-            except HttpError as e:
-                raise Denied(e.message) if e.status == 403 else e from None
 
     async def _pieces(self, connection: Connection, head: RequestHead, route: Route) -> AsyncIterator[bytes]:
         """Yield the request body in chunks as it arrives.

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -75,7 +77,8 @@ class Host:
         self.tasks = Tasks("test")
         self.requests: list[asyncio.Future[Response]] = []
         self.overdue_calls = 0
-        self.clients = LockClients(self.contact, self.tasks, self._results_of, self._overdue, self.locks)
+        self.repeats = 0
+        self.clients = LockClients(self.contact, self.tasks, self._results_of, self._overdue, self.locks, self._repeat)
 
     def _results_of(self, datacenter: str) -> Results:
         return (self.remote if datacenter else self.home).results
@@ -83,10 +86,13 @@ class Host:
     def _overdue(self) -> None:
         self.overdue_calls += 1
 
+    def _repeat(self) -> None:
+        self.repeats += 1
+
     def send(self, target: str, query: Any = None) -> asyncio.Future[Response]:
         request = Request("GET", target, {})
         request.last_query = query
-        self.requests.append(asyncio.ensure_future(self.clients.serve(request, asyncio.Future[Response]())))
+        self.requests.append(asyncio.ensure_future(self.clients.serve(request, asyncio.Future[Response])))
         return self.requests[-1]
 
     async def block(self, query: Any, datacenter: str = "", ahead: int = 0) -> asyncio.Future[Response]:
@@ -163,6 +169,23 @@ async def test_holder_fails_when_its_last_answered_barrier_is_a_lease_old(host: 
     assert not request.done()
     await host.wait(STEP_S)
     assert has_failed(request)
+
+
+@pytest.mark.parametrize(("session_timeout_s", "attempts"), [(0, 1), (14, 3)])
+async def test_request_without_a_leader_is_repeated_only_with_a_raised_timeout(
+    host: Host, monkeypatch: pytest.MonkeyPatch, session_timeout_s: int, attempts: int
+) -> None:
+    monkeypatch.setattr(lock_clients, "REPEAT_AFTER_S", 0)
+    host.contact.session_timeout_s = session_timeout_s
+    host.home.hang()
+    host.contact.leader_lost()
+    attempt = AsyncMock(side_effect=[NoLeader(), NoLeader(), Response()])
+
+    with suppress(NoLeader):
+        await host.clients.serve(Request("GET", "/v1/kv/a?consistent", {}), attempt)
+
+    assert attempt.await_count == attempts
+    assert host.repeats == attempts - 1
 
 
 async def test_late_answer_counts_from_when_its_barrier_was_sent(host: Host) -> None:
