@@ -22,7 +22,7 @@ from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.contact import Phase
 from rostra.agent.config import Config
 from rostra.agent.context import CurrentConfig
-from rostra.agent.http.admission.auth_throttle import AuthThrottle
+from rostra.agent.http.admission.rate_limit import AuthThrottle
 from rostra.agent.http.server.app import HttpServer
 from rostra.agent.offline.state import OfflineState
 from rostra.agent.proxycfg.leaf import Leaves

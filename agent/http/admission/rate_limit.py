@@ -2,7 +2,7 @@
 
 `agent/http/server/app.py` checks the limits before a handler runs, so they apply only to HTTP clients and not to the
 agent's own RPCs. The fast path bypasses these checks, so it is disabled while a rate limit is set. Requests that ACLs
-refuse are throttled separately, in `auth_throttle.py`.
+refuse are throttled separately, by `AuthThrottle`.
 """
 
 from __future__ import annotations
@@ -37,6 +37,15 @@ LISTS = frozenset(
     operator/audit operator/usage query session/list snapshot
     """.split()  # noqa: SIM905
 )
+
+#: Refusals sent without delay.
+FREE = 10
+#: Refusals per second after that, for unknown tokens.
+UNKNOWN_TOKEN_PER_SECOND = 10.0
+#: Refusals per second for known tokens.
+DENIED_PER_SECOND = 100.0
+WAIT_MAX_S = 2.0
+ADDRESSES_MAX = 4096
 
 
 class TooManyRequests(HttpError):
@@ -148,3 +157,25 @@ class BlockingQueryLimit:
             held.remove(connection)
             if not held:
                 del self._of[token]
+
+
+class AuthThrottle:
+    """Throttles requests that ACLs refuse: the more refusals an address gets, the longer each response is delayed.
+
+    This slows token guessing and limits the load from a flood of unauthorized requests. Authorized requests are never
+    delayed, so a program with an expired token does not slow down other API clients on the same host.
+    """
+
+    def __init__(
+        self, clock: Callable[[], float] = time.monotonic, *, per_second: float = UNKNOWN_TOKEN_PER_SECOND
+    ) -> None:
+        self._clock = clock
+        self._per_second = per_second
+        self._burst = FREE * per_second / UNKNOWN_TOKEN_PER_SECOND
+        self._buckets: LimitedMap[str, TokenBucket] = LimitedMap(ADDRESSES_MAX)  # by address
+
+    def wait_s(self, address: str) -> float:
+        """Record a refusal for `address`, and return how many seconds to delay it."""
+        bucket = self._buckets.get(address) or TokenBucket(rate=self._per_second, burst=self._burst)
+        self._buckets[address] = bucket
+        return bucket.borrow(self._clock(), debt_max_s=WAIT_MAX_S)

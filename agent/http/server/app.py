@@ -23,10 +23,15 @@ from msgspec.structs import replace
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.access import READS, AccessRules
-from rostra.agent.http.admission.auth_throttle import DENIED_PER_SECOND, AuthThrottle
-from rostra.agent.http.admission.permissions import anybody, at_servers, check_permissions, owner
-from rostra.agent.http.admission.private_socket import for_peer
-from rostra.agent.http.admission.rate_limit import BlockingQueryLimit, RequestRateLimit, RpcRateLimit, TooManyRequests
+from rostra.agent.http.admission.permissions import anybody, at_servers, check_permissions, for_peer, owner
+from rostra.agent.http.admission.rate_limit import (
+    DENIED_PER_SECOND,
+    AuthThrottle,
+    BlockingQueryLimit,
+    RequestRateLimit,
+    RpcRateLimit,
+    TooManyRequests,
+)
 from rostra.agent.http.blocking.driver import run_handler
 from rostra.agent.http.blocking.interrupt import blocking_answer, while_allowed
 from rostra.agent.http.blocking.lock_clients import LockClients, may_monitor_lock

@@ -124,7 +124,7 @@ async def manage_empty(api, path, body=None):
 
 
 async def test_unknown_secrets_are_still_throttled_as_guesses(agent, monkeypatch):
-    from rostra.agent.http.admission.auth_throttle import AuthThrottle
+    from rostra.agent.http.admission.rate_limit import AuthThrottle
 
     throttles = []
     monkeypatch.setattr(AuthThrottle, "wait_s", lambda self, address: throttles.append(self) or 0.0)

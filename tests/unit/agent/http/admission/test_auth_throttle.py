@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.agent.http.admission.auth_throttle import ADDRESSES_MAX, FREE, WAIT_MAX_S, AuthThrottle
+from rostra.agent.http.admission.rate_limit import ADDRESSES_MAX, FREE, WAIT_MAX_S, AuthThrottle
 
 
 def test_delay_grows_with_the_number_of_unknown_tokens() -> None:
