@@ -81,7 +81,8 @@ def _checks() -> dict[str, Any]:
         for node in ast.walk(ast.parse(source)):
             match node:
                 case ast.Call(ast.Name("handle" | "handle_stream"), [ast.Name(method), _, ast.Name(may)]):
-                    found[names[method]] = names[may]
+                    if method in names:  # otherwise it is a parameter: no route calls the reports to the leader
+                        found[names[method]] = names[may]
     return found
 
 
