@@ -61,8 +61,6 @@ _CHECKED_BY_HANDLER: dict[str, str] = {
 #: By path, the permissions of a GET that depend on the arguments of a query or method.
 _OF_PATHS = {
     "/v1/acl/replication": "acl:read",
-    "/v1/rostra/history/kv/{key}": "key:list",
-    "/v1/rostra/rollback/kv/{key}": "key:list",
     "/v1/rostra/timeline": "intention:read key:list key:read mesh:read",
 }
 #: These routes need no permission, although they show their new token with a function that can check some.
