@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from rostra.runtime.storage.background_writer import DISK_GRACE_S, NO_RESPONSE
 from rostra.runtime.storage.damaged_files import write_expendable
 from rostra.runtime.storage.files import sync
 from rostra.runtime.tls.secret import Secret
@@ -76,12 +77,10 @@ class SealKeys:
         key = os.urandom(_KEY_BYTES)
         raft = self._node.raft
         voting = voters(raft.members) if raft is not None else frozenset()
-        has_it = {self._node.node_id, *await self.ask_others(SEAL_KEY_STORE, {"key": key})}
-        if 2 * len(has_it & voting) <= len(voting):
-            raise NoLeader(
-                "too few servers have stored the key that seals the CA: see `rostra operator autopilot state`"
-            )
-        await self._keep(key)
+        others = set(await self.ask_others(SEAL_KEY_STORE, {"key": key}))
+        _require_quorum(others | {self._node.node_id}, voting)
+        if not await self._keep(key):
+            _require_quorum(others, voting)
         return _sealer(key)
 
     async def opened(self, secrets: Iterable[tuple[str, str]]) -> dict[str, str]:
@@ -117,12 +116,21 @@ class SealKeys:
                     self._keys[name] = key
         return self._keys.get(name)
 
-    async def _keep(self, key: bytes) -> None:
+    async def _keep(self, key: bytes) -> bool:
+        """Start to use a key, and return whether the disk has stored it in time.
+
+        Without a limit, a restore or a rotation would take effect when a hung disk recovers, long after its request.
+        """
+        is_stored = True
         try:
-            await asyncio.to_thread(_write, self._directory, key)
+            async with asyncio.timeout(DISK_GRACE_S):
+                await asyncio.to_thread(_write, self._directory, key)
+        except TimeoutError:  # the thread still finishes the write
+            is_stored = False
         except OSError as error:
             raise Internal(f"server {self._node.name} cannot write {self._directory}: {error.strerror}") from None
         self._keys[_name_of(key)] = key
+        return is_stored
 
     async def ask_others(self, method: Method[Request, Reply], args: RequestOf[Request]) -> dict[str, Reply]:
         """Call a method on all other Raft members. Return the replies that arrive within `ASK_S` seconds, by
@@ -141,13 +149,19 @@ class SealKeys:
         self._require_raft_member(peer)
         if type(args["key"]) is not bytes or len(args["key"]) != _KEY_BYTES:
             raise BadRequest(f"a key has {_KEY_BYTES} bytes")
-        await self._keep(args["key"])
+        if not await self._keep(args["key"]):
+            raise Internal(f"server {self._node.name} cannot write {self._directory}: {NO_RESPONSE}")
         return ()
 
     def _require_raft_member(self, peer: Peer) -> None:
         members = self._node.raft.members if self._node.raft else ()
         if peer.role != "server" or not any(one.key_hash == peer.key_hash for one in members):
             raise Denied("only servers of this cluster have the keys that seal its CA")
+
+
+def _require_quorum(stored_by: set[str], voting: frozenset[str]) -> None:
+    if 2 * len(stored_by & voting) <= len(voting):
+        raise NoLeader("too few servers have stored the key that seals the CA: see `rostra operator autopilot state`")
 
 
 def _sealer(key: bytes) -> Sealer:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import threading
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
+from rostra.server.ca import seal_keys
 from rostra.server.ca.seal_keys import DIRECTORY
 from rostra.server.state.mesh.authority import authority_of
 from rostra.wire.errors import Denied, RostraError
@@ -37,6 +39,41 @@ async def test_keys_are_sealed_on_disk_and_new_server_gets_seal_key(tmp_path: Pa
         assert file.stat().st_mode & 0o777 == 0o600
         with pytest.raises(Denied):  # not even the agent of a server
             await cluster.call("seal-key.give", {"name": file.name})
+
+
+@contextmanager
+def hung_seal_key_writes(monkeypatch, data_dir):
+    responds = threading.Event()
+    write = seal_keys._write
+
+    def write_late(directory, key):
+        if directory.parent == data_dir:
+            responds.wait()
+        write(directory, key)
+
+    monkeypatch.setattr(seal_keys, "_write", write_late)
+    monkeypatch.setattr(seal_keys, "DISK_GRACE_S", 0.2)
+    try:
+        yield
+    finally:
+        responds.set()
+
+
+async def test_server_with_hung_disk_seals_with_the_other_servers(tmp_path, monkeypatch):
+    """Otherwise a restore would wait, and replace the state long after its operator has given up."""
+    async with Cluster(tmp_path) as cluster:
+        await leaf(cluster, "s1")
+        with hung_seal_key_writes(monkeypatch, tmp_path / "s2"):
+            seal = await asyncio.wait_for(cluster.servers["s2"].parts.seal_keys.sealer(), 20)
+            for server in cluster.servers.values():
+                assert await server.parts.seal_keys.opened([("name", seal("name", "secret"))]) == {"name": "secret"}
+
+
+async def test_only_server_with_hung_disk_refuses_to_seal(tmp_path, monkeypatch):
+    async with Cluster(tmp_path, size=1) as cluster:
+        await leaf(cluster, "s1")
+        with hung_seal_key_writes(monkeypatch, tmp_path / "s1"), pytest.raises(RostraError, match="too few servers"):
+            await asyncio.wait_for(cluster.servers["s1"].parts.seal_keys.sealer(), 20)
 
 
 @pytest.mark.smoke
