@@ -47,9 +47,11 @@ def pytest_configure(config: pytest.Config) -> None:
         "rostra", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=is_fixed
     )
     settings.load_profile("rostra")
-    # A shell starts its background jobs with Ctrl-C ignored, and whatever they start inherits that.
+    # A shell starts its background jobs with SIGINT and SIGQUIT ignored, and whatever they start inherits that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGQUIT) is signal.SIG_IGN:
+        signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
 
 @pytest.fixture

@@ -92,7 +92,7 @@ def test_api_and_dns_serve_both_ip_versions(processes, addresses, version):
 
 
 def test_ipv6_wildcard_does_not_expose_the_api_on_ipv4_by_default(processes):
-    agent = processes.agent("n1", "-dev", '-hcl=client_addr = "::"', host=LOCAL)
+    agent = processes.agent("n1", "-dev", '-hcl=client_addr = "::"', host=LOCAL, wait=False)
     eventually("DNS answers", lambda: dig_short(IPV6, agent.ports.dns, "n1.node.consul") == [LOCAL], 15)
     assert not accepts(IPV4, agent.ports.http)
     assert not accepts(IPV4, agent.ports.dns)

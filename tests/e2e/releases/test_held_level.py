@@ -98,7 +98,7 @@ def test_release_reads_the_files_that_held_nodes_wrote(processes: Processes, ver
     checks = call(client, "GET", "agent/checks", None, token)
     assert checks.keys() >= {"service:db", "_service_maintenance:db"}
     assert checks["service:db"]["Status"] == "warning"
-    assert "web" in client.said("mesh", "edges", f"-token={token}")
+    eventually("the flow is listed", lambda: "web" in client.said("mesh", "edges", f"-token={token}"))
     server.said("audit", "verify", f"-token={token}")
     call(server, "PUT", "snapshot", snapshot, token)
     assert UNREADABLE.findall(server.process.log + client.process.log) == []
