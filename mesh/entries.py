@@ -183,6 +183,14 @@ def may_write(can: Authorizer, entry: Json) -> bool:
     return kind.may_write(can, entry["Name"]) and all(map(can.service_read, others))
 
 
+def checked(given: Json) -> Json:
+    """Validate an entry and return its decoded form. Raises BadRequest with all its errors."""
+    entry, errors = decode(given)
+    if errors:
+        raise BadRequest(lines(errors))
+    return entry
+
+
 def lines(errors: Iterable[object]) -> str:
     """Join the distinct errors into one message, one per line. The message has no heading, because clients expect it to
     start with Consul's error text.

@@ -24,7 +24,7 @@ from rostra.mesh.entries import (
     INTENTIONS,
     KINDS,
     EntryKey,
-    decode,
+    checked,
     field_of_level_8,
     key_of,
     kind_named,
@@ -361,14 +361,6 @@ class ConfigEntryResource(Resource, commands=(ChangeEntries,), queries=(ConfigEn
                 change(self.entries_of_kind, key[0], key)
                 for needed in needs(row.entry):
                     change(self.entries_needing, needed, key)
-
-
-def checked(given: Json) -> Json:
-    """Validate an entry and return its decoded form. Raises BadRequest with all its errors."""
-    entry, faults = decode(given)
-    if faults:
-        raise BadRequest(lines(faults))
-    return entry
 
 
 def entry_row(tables: Tables, key: EntryKey) -> ConfigEntryRow | None:

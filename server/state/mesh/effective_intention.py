@@ -34,7 +34,7 @@ def effective(tables: Tables, key: Pair) -> IntentionRow | None:
     return IntentionRow(
         *key,
         "deny",
-        stored.id if stored is not None else _id_of(key),
+        stored.id if stored is not None else derived_id(*key),
         _DESCRIPTION,
         {LOCAL_DENY: f"{deny.source} => {deny.destination}"},
         precedence(*key),
@@ -87,7 +87,7 @@ def _covering(tables: Tables, key: Pair) -> DenyRow | None:
     return None
 
 
-def _id_of(key: Pair) -> str:
-    """Derive the ID of a row that a local deny adds, in the form of a UUID."""
-    digits = blake2b("\0".join(key).encode(), digest_size=16).hexdigest()
+def derived_id(*parts: str) -> str:
+    """Derive an intention's ID from `parts`, in the form of a UUID and the same on every server."""
+    digits = blake2b("\0".join(parts).encode(), digest_size=16).hexdigest()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

@@ -8,7 +8,6 @@ match case-sensitively. `acl/intention.py` decides which intention wins, for the
 from __future__ import annotations
 
 from collections.abc import Iterable
-from hashlib import blake2b
 from itertools import chain
 from typing import Annotated, ClassVar
 
@@ -19,7 +18,7 @@ from sortedcontainers import SortedDict
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, precedence, split_source
 from rostra.acl.permission import connection_action
-from rostra.mesh.entries import CHARS_MAX, INTENTIONS, decode, lines, size_of, size_problems
+from rostra.mesh.entries import CHARS_MAX, INTENTIONS, checked, size_of, size_problems
 from rostra.mesh.graph import missing_providers
 from rostra.mesh.kinds.intentions import SITE_IN_NAME, SOURCES_MAX, open_connections
 from rostra.server.state.engine.cursors import merge, scan, scan_group
@@ -36,7 +35,7 @@ from rostra.server.state.engine.transaction import (
     UnfilteredQuery,
     View,
 )
-from rostra.server.state.mesh.effective_intention import effective, with_local_denies
+from rostra.server.state.mesh.effective_intention import derived_id, effective, with_local_denies
 from rostra.server.state.mesh.peer_intention import WATCH_KEY as OF_PEERS
 from rostra.server.state.mesh.peer_intention import as_intention_row, check_unchanged, keep_head_for_peers, peer_keys
 from rostra.wire.errors import BadRequest, Conflict
@@ -118,9 +117,7 @@ class SetIntention(Struct, frozen=True):
         refuse_site_in_name(leader.tables, self.source, self.destination)
         if not self.permissions and not self.drain_ms:
             return self
-        entry, faults = decode(self.entry)
-        if faults:
-            raise BadRequest(lines(faults))
+        entry = checked(self.entry)
         return replace(self, permissions=entry["Sources"][0].get("Permissions", ()))
 
     def _refuse_too_many(self, tables: Tables) -> None:
@@ -174,7 +171,9 @@ class SetIntention(Struct, frozen=True):
             self.source,
             self.destination,
             connection_action(self.action, jwt),
-            old.id if old is not None else self.id or _id_of(tx, self),
+            old.id
+            if old is not None
+            else self.id or derived_id(tx.cluster_id, str(tx.index), self.source, self.destination),
             self.description,
             canonical(self.meta),
             precedence(self.source, self.destination),
@@ -411,10 +410,3 @@ def _touch(tx: Tx, key: Pair) -> None:
     tx.invalidate("intention:" + key[1].lower(), key)
     tx.invalidate("table:intentions", key)
     invalidate_entry(tx, key[1].lower())
-
-
-def _id_of(tx: Tx, command: SetIntention) -> str:
-    """Derive an intention's id, in the form of a UUID and the same on every server."""
-    seed = f"{tx.cluster_id}\0{tx.index}\0{command.source}\0{command.destination}"
-    digits = blake2b(seed.encode(), digest_size=16).hexdigest()
-    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

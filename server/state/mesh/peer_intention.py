@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, precedence
-from rostra.mesh.entries import INTENTIONS, EntryKey, decode, lines
+from rostra.mesh.entries import INTENTIONS, EntryKey, checked
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import missing_providers
 from rostra.mesh.kinds.intentions import intentions_of
@@ -42,12 +42,12 @@ class SetPeerIntention(Struct, IntentionCommand, frozen=True):
     cas: Annotated[int | None, Since(6)] = None  # see `check_unchanged`
 
     def before_log(self, leader: Leader) -> SetPeerIntention:
-        (source,) = _checked({"Kind": INTENTIONS, "Name": self.destination, "Sources": (self.source,)})["Sources"]
+        (source,) = checked({"Kind": INTENTIONS, "Name": self.destination, "Sources": (self.source,)})["Sources"]
         if "Peer" not in source:
             raise BadRequest("the source of a peer intention needs a Peer")
-        checked = replace(self, source=source)
-        _checked(checked._entry(leader.tables))  # the limits of the whole entry
-        return checked
+        decoded = replace(self, source=source)
+        checked(decoded._entry(leader.tables))  # the limits of the whole entry
+        return decoded
 
     def apply(self, tx: Tx) -> bool:
         check_unchanged(tx.tables.peer_intentions.get(self.destination.lower()), self.cas, self.destination)
@@ -196,10 +196,3 @@ def keep_head_for_peers(tx: Tx, destination: str) -> None:
 
 def _key(source: Json) -> tuple[str, str]:
     return source["Peer"], source["Name"].lower()
-
-
-def _checked(given: Json) -> Json:
-    entry, faults = decode(given)
-    if faults:
-        raise BadRequest(lines(faults))
-    return entry
