@@ -215,7 +215,6 @@ class Proxy(ListenerOwner):
         limits: Limits = Limits(),
         *,
         wall_s: Callable[[], float] = time.time,
-        chance: Callable[[], float] = random.random,
         succeeded: Callable[[], None] | None = None,
         process: Process | None = None,
         ended: Callable[[], None] | None = None,
@@ -243,7 +242,6 @@ class Proxy(ListenerOwner):
         self._public = ConnectionStats()
         self._no_room = 0
         self._limits = limits
-        self._chance = chance
         self._connections_max = limits.connections_max or connections_allowed()
         self._guests = InboundConnections(self._inbound_refused, self._local_failed)
         self._outbounds: dict[tuple[str, str, Address], Outbound] = {}
@@ -424,7 +422,7 @@ class Proxy(ListenerOwner):
         for upstream in snapshot.upstreams:
             outbound = self._outbounds.get(upstream.key)
             if outbound is None:
-                outbound = Outbound(upstream, snapshot.trust_domain, self._chance)
+                outbound = Outbound(upstream, snapshot.trust_domain, random.random)
             elif is_renamed or outbound.upstream != upstream:
                 has_new_stale |= upstream.stale != outbound.upstream.stale
                 outbound.update(upstream, snapshot.trust_domain)

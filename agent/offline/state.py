@@ -82,7 +82,6 @@ class OfflineState:
         self.changed = asyncio.Event()
         #: Returns the last known addresses of the servers.
         self.peers: Callable[[], list[str]] = list
-        self._config = config
         self._contact = contact
         self._owner = owner
         self._sync = sync

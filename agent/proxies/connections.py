@@ -33,7 +33,6 @@ from rostra.wire.transport.frames import pack, unpack, unpack_first
 
 if TYPE_CHECKING:
     from rostra.agent.context import Agent
-    from rostra.agent.envoy.instances import Envoys
 
 #: A mesh gateway is left out, because it cannot see who calls.
 _KINDS = (SIDECAR, *GATEWAYS)

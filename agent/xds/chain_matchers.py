@@ -14,8 +14,8 @@ PORT = {"name": "port", "typed_config": typed(_INPUTS + "DestinationPortInput")}
 ALPN = {"name": "alpn", "typed_config": typed(_INPUTS + "ApplicationProtocolInput")}
 
 
-def by_pattern(pattern: str, chain: str, subject: Json = SERVER_NAME) -> Json:
-    return {"predicate": matches(pattern, subject), "on_match": use(chain)}
+def by_pattern(pattern: str, chain: str) -> Json:
+    return {"predicate": matches(pattern, SERVER_NAME), "on_match": use(chain)}
 
 
 def matches(pattern: str, subject: Json) -> Json:

@@ -20,18 +20,12 @@ T = TypeVar("T")
 class SingleFlight(Generic[T]):
     """Lets concurrent waiters share one call of the async function `run`.
 
-    That function's argument is the time at which the first of those waiters joined, as `clock` reports it.
+    That function's argument is the monotonic time at which the first of those waiters joined.
     """
 
-    def __init__(
-        self,
-        run: Callable[[float], Awaitable[T]],
-        spawn: Callable[..., asyncio.Task[object]],
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
+    def __init__(self, run: Callable[[float], Awaitable[T]], spawn: Callable[..., asyncio.Task[object]]) -> None:
         self._run = run
         self._spawn = spawn
-        self._clock = clock
         self._next: list[asyncio.Future[T]] = []  # the waiters of the next round
         self._since = 0.0
         self._task: asyncio.Task[object] | None = None
@@ -43,7 +37,7 @@ class SingleFlight(Generic[T]):
         While the process stops, this method raises NoLeader.
         """
         if not self._next:
-            self._since = self._clock()
+            self._since = time.monotonic()
             if self._task is None or self._task.done():
                 try:
                     self._task = self._spawn(self._work())

@@ -9,7 +9,7 @@ quorum, or if a new server needs the dead voter's name. So a server that merely 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
@@ -207,14 +207,10 @@ class Autopilot:
         roster: Roster,
         *,
         heartbeat_s: float,
-        now: Callable[[], float] = time.monotonic,
-        wall: Callable[[], float] = time.time,
     ) -> None:
         self._node = node
         self._roster = roster
         self._heartbeat_s = heartbeat_s
-        self._now = now
-        self._wall = wall
         self._health: dict[str, Health] = {}
         self.rounds = 0  # health evaluations in this term
         self._refused = RateLimited(log, 60.0)
@@ -247,7 +243,7 @@ class Autopilot:
         if not raft.members_committed:
             return
         invited = self._node.store.tables.invited_servers()
-        for step in plan(servers, waiting, rows, self.config, self._now(), invited):
+        for step in plan(servers, waiting, rows, self.config, time.monotonic(), invited):
             try:
                 await self._do(step)
             except (NoLeader, Timeout):
@@ -272,7 +268,7 @@ class Autopilot:
             await self._roster.admit(node_id=step.node_id)
 
     def _update_health(self) -> Sequence[Health]:
-        self._health = update_health(self._health, self._observe(), self.config, self._heartbeat_s, self._now())
+        self._health = update_health(self._health, self._observe(), self.config, self._heartbeat_s, time.monotonic())
         return list(self._health.values())
 
     def _observe(self) -> list[Observation]:
@@ -307,7 +303,7 @@ class Autopilot:
         servers = self._update_health()
         raft = self._node.raft
         assert raft is not None
-        to_wall = self._wall() - self._now()
+        to_wall = time.time() - time.monotonic()
         return {
             "healthy": all(h.healthy for h in servers),
             "failure_tolerance": failure_tolerance(servers),

@@ -14,14 +14,11 @@ from functools import partial
 import msgpack
 
 from rostra.runtime.observability import conditions
-from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.metrics import Histogram, counters_to_map, durations
 from rostra.server.raft.persistence.journal import Journal
 from rostra.server.raft.pysyncobj_adapter import BATCH
 from rostra.wire.errors import Internal, NoLeader, RostraError, Timeout, TooLarge, overloaded
 from rostra.wire.outcome import Outcome
-
-log = logging.get("raft")
 
 #: One Raft entry carries up to this many proposals.
 BATCH_ENTRIES_MAX = 1024

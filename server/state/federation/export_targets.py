@@ -78,6 +78,3 @@ def _routed_to(tables: Tables, service: str) -> Iterator[str]:
 
 class ExportTargetResource(Resource, queries=(ExportedPeers,)):
     """The query of a service's peers. This resource has no tables."""
-
-    def declare(self) -> None:
-        pass

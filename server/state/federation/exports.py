@@ -99,6 +99,3 @@ class Exports(Struct, UnfilteredQuery, frozen=True):
 
 class ExportResource(Resource, queries=(Exports,)):
     """The query of the exported services. This resource has no tables."""
-
-    def declare(self) -> None:
-        pass

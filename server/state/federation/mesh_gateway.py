@@ -116,6 +116,3 @@ class SiteExports(Struct, UnfilteredQuery, frozen=True):
 
 class MeshGatewayResource(Resource, queries=(MeshGateways, MeshInstances, SiteExports)):
     """It has no table: the catalog keeps the index of mesh gateways."""
-
-    def declare(self) -> None:
-        pass

@@ -125,6 +125,3 @@ _SHOWN = ("Hosts", "CAFile", "CertFile", "KeyFile", "SNI")
 
 class GatewayResource(Resource, queries=(GatewayInstances, GatewayServices)):
     """The gateway queries. This resource has no tables."""
-
-    def declare(self) -> None:
-        pass
