@@ -13,8 +13,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.server.methods.node_reports import LatestReports
-from rostra.server.methods.refusals import KEPT_S, ROWS_MAX
+from rostra.server.methods.node_reports import KEPT_S, ROWS_MAX, LatestReports
 from rostra.server.state.discovery.catalog import REPORTED
 from rostra.server.state.engine.rows import PROXY_PROBLEM
 from rostra.server.state.tables import Tables

@@ -12,10 +12,9 @@ from typing import TypeVar
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.host_deny import NAME_BYTES_MAX, parse_denies
-from rostra.server.methods import canary_stats
-from rostra.server.methods.host_denies import ReportedDenies
+from rostra.server.methods import node_reports
 from rostra.server.methods.members import calling_node
-from rostra.server.methods.refusals import Refusals, with_states
+from rostra.server.methods.node_reports import CanaryRow, CanaryStats, Refusals, ReportedDenies, with_states
 from rostra.server.methods.refused_traffic import ProxyReports
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -30,7 +29,7 @@ from rostra.server.rpc.method import (
 )
 from rostra.server.state.engine.lookups import Lookups
 from rostra.wire.caller import Caller
-from rostra.wire.conventions import refusals, refused_traffic
+from rostra.wire.conventions import refusals
 from rostra.wire.methods import Method
 from rostra.wire.methods.mesh import (
     CANARY_REPORT,
@@ -58,16 +57,16 @@ def _service_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
 class ReportMethods:
     def __init__(self, node: ServerNode) -> None:
         self._node = node
-        self._stats = canary_stats.CanaryStats()
+        self._stats = CanaryStats()
         self._refusals = Refusals()
         self._proxies = ProxyReports()
         self._denies = ReportedDenies()
         self.table = method_table(
-            self._receiver(CANARY_REPORT, canary_stats.checked, self._stats.take),
+            self._receiver(CANARY_REPORT, node_reports.checked_canary_stats, self._stats.take),
             handle(CANARY_STATS, self.list_stats, _service_read),
-            self._receiver(REFUSALS_REPORT, refusals.checked, self._refusals.take),
+            self._receiver(REFUSALS_REPORT, node_reports.checked_refusals, self._refusals.take),
             handle(REFUSALS_LIST, self.list_refusals, checked_by_handler),
-            self._receiver(REFUSED_TRAFFIC_REPORT, refused_traffic.checked, self._proxies.take),
+            self._receiver(REFUSED_TRAFFIC_REPORT, node_reports.checked_problems, self._proxies.take),
             handle(REFUSED_TRAFFIC_LIST, self.list_refused_traffic, checked_by_handler),
             self._receiver(HOST_DENIES_REPORT, parse_denies, self._denies.take),
             handle(HOST_DENIES_LIST, self.list_denies, checked_by_handler),
@@ -89,7 +88,7 @@ class ReportMethods:
 
         return handle(method, receive, by_node_key)
 
-    async def list_stats(self, peer: Peer, args: ServiceName, caller: Caller | None) -> Sequence[canary_stats.Row]:
+    async def list_stats(self, peer: Peer, args: ServiceName, caller: Caller | None) -> Sequence[CanaryRow]:
         show = partial(self._stats.of, text_in(args, "service", 255), time.monotonic())
         return await self._node.forwarder.call(CANARY_STATS, args, caller, show, timeout_s=2.0)
 

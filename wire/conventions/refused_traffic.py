@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rostra.wire.errors import BadRequest
-
 OF_NODE_MAX = 32
 TEXT_CHARS_MAX = 1000
 LISTED_MAX = 100
@@ -26,14 +24,3 @@ class Problem(NamedTuple):
 
     text: str
     effect: str = WARNING
-
-
-def checked(rows: object) -> tuple[Row, ...]:
-    """Validate and return the rows of an agent's report. Raises BadRequest."""
-    if type(rows) is not tuple or len(rows) > OF_NODE_MAX or not all(map(_is_row, rows)):
-        raise BadRequest(f"a report has at most {OF_NODE_MAX} rows of four texts of {TEXT_CHARS_MAX} characters")
-    return rows
-
-
-def _is_row(row: object) -> bool:
-    return type(row) is tuple and len(row) == 4 and all(type(s) is str and len(s) <= TEXT_CHARS_MAX for s in row)

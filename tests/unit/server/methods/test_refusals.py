@@ -3,8 +3,8 @@
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.server.methods.refusals import KEPT_S, LISTED_MAX, ROWS_MAX, Refusals
-from rostra.wire.conventions.refusals import OF_NODE_MAX, TEXT_CHARS_MAX, checked
+from rostra.server.methods.node_reports import KEPT_S, REFUSALS_LISTED_MAX, ROWS_MAX, Refusals, checked_refusals
+from rostra.wire.conventions.refusals import OF_NODE_MAX, TEXT_CHARS_MAX
 from rostra.wire.errors import BadRequest
 
 ROW = ("web-1", "web", "denied")
@@ -23,7 +23,7 @@ def test_oldest_reports_are_dropped_at_the_limit() -> None:
         refusals.take(f"c{n}", (ROW,), 0.0)
     listed = refusals.listed(EVERYTHING, "", 0.0)
     assert listed[0][0] == "c1"
-    assert len(listed) == LISTED_MAX
+    assert len(listed) == REFUSALS_LISTED_MAX
 
 
 @pytest.mark.parametrize(
@@ -31,4 +31,4 @@ def test_oldest_reports_are_dropped_at_the_limit() -> None:
 )
 def test_malformed_report_is_refused(rows: object) -> None:
     with pytest.raises(BadRequest):
-        checked(rows)
+        checked_refusals(rows)

@@ -7,11 +7,11 @@ import pytest
 from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.xds import invalid_matches
 from rostra.mesh.proxy_limits import OF_CAPACITY
-from rostra.server.methods.refusals import KEPT_S, ROWS_MAX
+from rostra.server.methods.node_reports import KEPT_S, ROWS_MAX, checked_problems
 from rostra.server.methods.refused_traffic import ProxyReports, describes_refusal
 from rostra.server.state.discovery.catalog import REPORTED
 from rostra.server.state.membership.cluster import BindNode, SetMemberStatus
-from rostra.wire.conventions.refused_traffic import LISTED_MAX, OF_NODE_MAX, TEXT_CHARS_MAX, checked
+from rostra.wire.conventions.refused_traffic import LISTED_MAX, OF_NODE_MAX, TEXT_CHARS_MAX
 from rostra.wire.errors import BadRequest
 from tests.support.authorizers import Only
 from tests.support.state.log import FOUNDING, Log
@@ -140,4 +140,4 @@ def test_every_limit_of_capacity_counts_as_a_refusal():
 )
 def test_malformed_report_is_refused(rows):
     with pytest.raises(BadRequest):
-        checked(rows)
+        checked_problems(rows)
