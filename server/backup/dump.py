@@ -13,7 +13,7 @@ from typing import Any
 
 import msgpack
 
-from rostra.mesh.entries import INTENTIONS
+from rostra.mesh.entries import INTENTIONS, checked
 from rostra.runtime.tls.secret import Secret
 from rostra.server.backup.recovery_data import RECOVERY, RecoveryData
 from rostra.server.ca.settings import read_config
@@ -27,7 +27,7 @@ from rostra.server.state.history.restoring import row_problems
 from rostra.server.state.history.versions import HISTORY_LEVEL, TABLE_PREFIX
 from rostra.server.state.membership.operator import SetAutopilot
 from rostra.server.state.mesh.authority import SECRETS, signing_key_name
-from rostra.server.state.mesh.config_entry import checked, source_of
+from rostra.server.state.mesh.config_entry import source_of
 from rostra.server.state.mesh.intention import SetIntention
 from rostra.server.state.tables import Tables
 from rostra.wire.bounds import ITEMS_MAX, TEXT_CHARS_MAX, check_arguments

@@ -7,12 +7,12 @@ import json
 from collections.abc import Sequence
 
 from rostra.mesh.bootstrap import attempts, is_substitute
-from rostra.mesh.entries import EntryKey, key_of, title
+from rostra.mesh.entries import EntryKey, checked, key_of, title
 from rostra.mesh.fields import Json
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
 from rostra.server.node.server_node import ServerNode
-from rostra.server.state.mesh.config_entry import ChangeEntries, checked, whole_entry_row
+from rostra.server.state.mesh.config_entry import ChangeEntries, whole_entry_row
 from rostra.wire.errors import NoLeader, RostraError, Timeout
 
 log = get("server")

@@ -12,7 +12,7 @@ from os.path import commonprefix
 from msgspec.structs import replace
 
 from rostra.acl.authorizer import Authorizer
-from rostra.mesh.entries import INTENTIONS, lines, may_write
+from rostra.mesh.entries import INTENTIONS, checked, lines, may_write
 from rostra.mesh.unapplied import never_applied, refusals
 from rostra.server.state.engine.cursors import scan_prefix
 from rostra.server.state.engine.pacing import paced, spend
@@ -25,7 +25,7 @@ from rostra.server.state.history.selection import Selection
 from rostra.server.state.history.steps import ACTIONS, Step, apply_steps, by_destination, count_actions, has_content
 from rostra.server.state.history.undo import CHANGED, ENTRY_CHANGED, LOCKED, PURGED, UndoPlan, last_change
 from rostra.server.state.history.versions import CONFIG, EXISTING, KV, POLICY, VersionRow, label, may_read
-from rostra.server.state.mesh.config_entry import checked, whole_entry_row
+from rostra.server.state.mesh.config_entry import whole_entry_row
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods.history import Change, PurgeReport, Skipped, UndoReport, Version
 

@@ -14,14 +14,13 @@ from rostra.agent.definitions.proxy_kinds import TAKES_HATCHES, uses_envoy
 from rostra.agent.definitions.proxy_support import ProxySettings, unapplied_in_registration
 from rostra.agent.definitions.schema import PROXY
 from rostra.mesh.chain import protocol_of
-from rostra.mesh.entries import KINDS
+from rostra.mesh.entries import KINDS, checked
 from rostra.mesh.fields import Field, Subfield, Table, Text
 from rostra.mesh.lint import entry_warnings, tls_conflicts
 from rostra.mesh.merge import merged
 from rostra.mesh.support import SIDECARS, Proxy, Support
 from rostra.mesh.support_table import declarations
 from rostra.mesh.unapplied import refusals
-from rostra.server.state.mesh.config_entry import checked
 from tests.support.mesh_entries import all_http, by_key, entry
 
 WASM = entry("service-defaults", "db", EnvoyExtensions=[{"Name": "builtin/wasm", "Required": True}])

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from rostra.mesh.entries import checked
 from rostra.server.state.access.acl import BeginAcls, DeletePolicy, SetPolicy
 from rostra.server.state.history import rollback
 from rostra.server.state.history.commands import BeginHistory, EnableHistory, PurgeVersions, SetHistoryLimits
@@ -16,7 +17,7 @@ from rostra.server.state.history.versions import KV
 from rostra.server.state.key_value.kv import DeleteTree, SetKey
 from rostra.server.state.key_value.txn import transact
 from rostra.server.state.membership.cluster import RaiseLevel
-from rostra.server.state.mesh.config_entry import ALSO, ChangeEntries, all_entries, checked
+from rostra.server.state.mesh.config_entry import ALSO, ChangeEntries, all_entries
 from rostra.server.state.mesh.intention import DeleteIntention, SetIntention
 from rostra.server.state.mesh.peer_intention import SetPeerIntention
 from rostra.server.timeline.previews import validate
