@@ -6,14 +6,17 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import cache
 
-from rostra.agent.envoy.credentials.placeholder import placeholder_certificate
 from rostra.agent.envoy.previous_versions import PreviousVersions
+from rostra.agent.xds import tls
 from rostra.agent.xds.fallback_search import Search
 from rostra.agent.xds.rejected_parts import RejectedPart
 from rostra.agent.xds.session import AGAIN_MAX_S, Encoded, Session, Update
 from rostra.agent.xds.shapes import ROUTES, Compiled, Key
+from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.essential_threads import in_essential_thread
+from rostra.runtime.tls.enrolment_ca import expired_certificate
 
 #: The losses of a resource whose rejected parts are unknown.
 EVERYTHING = "everything"
@@ -137,7 +140,7 @@ class Rejections:
         if compiled:
             search.origins = compiled.origins.get(key, [])
         if compiled and key in compiled.replaceable:
-            search.placeholder = placeholder_certificate() | {"name": key[1]}
+            search.placeholder = _placeholder_certificate() | {"name": key[1]}
         if last := self._progress.get(key):
             search.accepted_parts = last.search.accepted_parts
         backups = compiled.also_enforcing(key) if compiled else []
@@ -163,3 +166,14 @@ class Rejections:
             progress.outcome = session.active(key)
             progress.again_at = now + AGAIN_MAX_S if search.has_failed else math.inf
         return True
+
+
+@cache
+def _placeholder_certificate() -> Json:
+    """Return the body of a secret with a certificate that no client trusts, to stand in for a rejected one.
+
+    Envoy keeps a certificate that it has rejected. It then cannot build the TLS context of a filter chain that lists
+    it, and refuses the connections for all other certificates too.
+    """
+    cert_pem, key_pem = expired_certificate("rejected-certificate.invalid", has_dns_name=True)
+    return tls.certificate("inline_string", cert_pem, key_pem)

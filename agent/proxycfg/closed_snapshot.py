@@ -14,11 +14,11 @@ from __future__ import annotations
 import hashlib
 import time
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from functools import cache
 
 from rostra.agent.proxycfg.revocation import Revocations
 from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot
+from rostra.runtime.tls.enrolment_ca import expired_certificate
 
 CLOSED_HASH = "closed"
 #: Time for a process to find a new token. The unit and the shared process each poll a file four times a second.
@@ -63,17 +63,7 @@ class Closer:
 @cache
 def closed_snapshot(has_drained: bool = False) -> bytes:
     """Return the JSON of the snapshot that has no listeners and denies every source. It is the same for every proxy."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-
-    key = ec.generate_private_key(ec.SECP256R1())
-    pem = serialization.Encoding.PEM
-    name = x509.Name.from_rfc4514_string("CN=closed proxy")
-    long_ago = datetime(2000, 1, 1, tzinfo=UTC)
-    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, long_ago, long_ago)
-    cert_pem = builder.sign(key, hashes.SHA256()).public_bytes(pem).decode()
-    key_pem = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode()
+    cert_pem, key_pem = expired_certificate("closed proxy")
     leaf = Leaf(cert_pem, key_pem)
     cause = "it was deregistered" if has_drained else ""
     return ProxySnapshot(

@@ -159,6 +159,28 @@ def pem(certificate: x509.Certificate) -> str:
     return certificate.public_bytes(serialization.Encoding.PEM).decode()
 
 
+def private_key_pem(key: ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey) -> str:
+    """Return a private key as unencrypted PKCS #8."""
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
+
+
+def expired_certificate(common_name: str, *, has_dns_name: bool = False) -> tuple[str, str]:
+    """Return a self-signed certificate that nobody trusts, and its key, as PEM. It may have its name as a DNS name."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name)])
+    long_ago = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), long_ago, long_ago)
+    if has_dns_name:
+        builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(common_name)]), critical=False)
+    return pem(builder.sign(key, hashes.SHA256())), private_key_pem(key)
+
+
 def split_pem(text: str) -> list[str]:
     """Split `text` into one PEM string per certificate."""
     return [block.rstrip("\n") + "\n" for block in _PEM_BLOCK.findall(text)]

@@ -45,6 +45,7 @@ from rostra.runtime.tls.enrolment_ca import (
     key_hash_of,
     pem,
     pem_to_der,
+    private_key_pem,
     public_key_der,
     split_pem,
 )
@@ -557,16 +558,12 @@ def _certified_id(path: Path, key: ec.EllipticCurvePrivateKey) -> str:
 
 
 def _node_key(path: Path) -> ec.EllipticCurvePrivateKey:
-    from cryptography.hazmat.primitives import serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
     key = _read_key(path)
     if key is None:
         key = ec.generate_private_key(ec.SECP256R1())
-        data = key.private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        )
-        write_durably(path, data)
+        write_durably(path, private_key_pem(key).encode())
     return key
 
 

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from rostra.runtime.parsing.inputs import in_memory
-from rostra.runtime.tls.enrolment_ca import pem, sign_without_expiry
+from rostra.runtime.tls.enrolment_ca import pem, private_key_pem, sign_without_expiry
 from rostra.wire.conventions.link_routing import LINK_SUFFIX
 
 CA_CHARS_MAX = 1024
@@ -49,10 +49,7 @@ def _issue(issuer: tuple[str, str] | None, *, is_ca: bool) -> tuple[str, str]:
     constraints = x509.BasicConstraints(ca=is_ca, path_length=None)
     serial = x509.random_serial_number()
     certificate = sign_without_expiry(subject, key.public_key(), constraints, [identifier], serial, issuer_name, signer)
-    key_pem = key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    return pem(certificate), key_pem.decode()
+    return pem(certificate), private_key_pem(key)
 
 
 def is_link_ca(text: str) -> bool:
