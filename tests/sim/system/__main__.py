@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import sys
 from dataclasses import replace
 
@@ -18,56 +19,97 @@ import tests.sim.system.kernel.install  # noqa: F401 - it must precede every imp
 # isort: split
 from tests.sim.system import report
 from tests.sim.system.faults import WEIGHTED
-from tests.sim.system.plan import draw, every_route
-from tests.sim.system.shrink import describe, shrink
+from tests.sim.system.plan import Plan, draw, every_route
+from tests.sim.system.shrink import RUNS_MAX, describe, shrink
 from tests.sim.system.workers import run_all
+from tests.sim.system.world import Record
 from tests.support.generated import requests
+
+SEEDS = 20
 
 
 def parse_options() -> argparse.Namespace:
     def numbers(text: str) -> list[int]:
         return [int(number) for number in text.split(",")]
 
+    def positive_number(text: str) -> int:
+        if int(text) < 1:
+            raise ValueError(text)
+        return int(text)
+
+    def regular_expression(text: str) -> str:
+        try:
+            return re.compile(text).pattern
+        except re.error as e:
+            raise argparse.ArgumentTypeError(f"not a regular expression: {e}") from e
+
     parser = argparse.ArgumentParser(prog="python -m tests.sim.system", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=20, help="the number of seeds")
-    parser.add_argument("--first", type=int, default=0, help="the first seed")
-    parser.add_argument("--list", type=numbers, help="these seeds instead, separated by commas")
-    parser.add_argument("--seed", type=int, help="run only this seed, with a trace")
-    parser.add_argument("--events", type=numbers, help="keep only these events of the seed, separated by commas")
-    parser.add_argument("--workers", type=int, default=os.cpu_count())
+    runs = parser.add_mutually_exclusive_group()
+    runs.add_argument("--seeds", type=positive_number, help=f"the number of seeds (default: {SEEDS})")
+    runs.add_argument("--list", type=numbers, help="these seeds, separated by commas")
+    runs.add_argument("--seed", type=int, help="run only this seed, with a trace")
+    runs.add_argument("--every-route", action="store_true", help="only check that every route can succeed")
+    parser.add_argument("--first", type=int, help="the first of --seeds (default: 0)")
+    parser.add_argument("--events", type=numbers, help="keep only these events of --seed, such as 3,7, or 0 for none")
+    parser.add_argument("--workers", type=positive_number, default=os.cpu_count())
     parser.add_argument("--no-shrink", action="store_true", help="describe the first failure with all its events")
-    parser.add_argument("--known", default="", help="only count violations that match this regular expression")
+    parser.add_argument("--known", type=regular_expression, default="", help="excuse the violations that match this")
     parser.add_argument("--twice", action="store_true", help="run each seed twice, and fail if the runs differ")
-    parser.add_argument("--every-route", action="store_true", help="only check that every route can succeed")
     parser.add_argument("--report", action="store_true", help="list all that never happened")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.first is not None and (options.seed is not None or options.list or options.every_route):
+        parser.error("--first goes only with --seeds")
+    if options.events and options.seed is None:
+        parser.error("--events needs --seed")
+    if options.events and options.events != [0]:
+        count = len(draw(options.seed, WEIGHTED).events)
+        if not all(1 <= number <= count for number in options.events):
+            parser.error(f"the events of seed {options.seed} have the numbers 1 to {count}")
+    return options
+
+
+def draw_plans(options: argparse.Namespace) -> dict[int, Plan]:
+    if options.every_route:
+        return {0: every_route()}
+    first = options.first or 0
+    seeds = options.list or range(first, first + (options.seeds or SEEDS))
+    if options.seed is not None:
+        seeds = [options.seed]
+    return {seed: replace(draw(seed, WEIGHTED).only(options.events), known=options.known) for seed in seeds}
+
+
+def explain(plan: Plan, record: Record, options: argparse.Namespace) -> str:
+    """Shrink a failure, unless the options forbid it, and describe it."""
+    if options.every_route:
+        return record.violation.detail
+    if options.seed is not None or options.no_shrink:
+        return describe(plan, record, is_whole=not options.events)
+    print(f"Shrinking the {len(plan.events)} events of seed {plan.seed}, in up to {RUNS_MAX} runs", flush=True)
+    return describe(*shrink(plan, record, options.workers), is_whole=False)
 
 
 def main() -> int:
     options = parse_options()
+    plans = draw_plans(options)
     is_traced = options.seed is not None
-    seeds = [options.seed] if is_traced else options.list or range(options.first, options.first + options.seeds)
-    plans = {seed: replace(draw(seed, WEIGHTED).only(options.events), known=options.known) for seed in seeds}
-    if options.every_route:
-        plans = {0: every_route()}
     requests.examples()  # once, before the runs are forked
     records = []
     for record in run_all([*plans.values()] * (1 + options.twice), options.workers, is_traced=is_traced):
         records.append(record)
         print(report.line(record), flush=True)
-    failures = sorted((record for record in records if record.violation), key=lambda record: record.seed)
-    if failures:
-        plan = plans[failures[0].seed]
-        is_whole = is_traced or options.no_shrink or options.every_route
-        shrunk = (plan, failures[0]) if is_whole else shrink(plan, failures[0], options.workers)
-        print(describe(*shrunk, is_whole=is_whole and not options.events))
+    print(report.totals(records, is_long=options.report), flush=True)
     digests = {(record.seed, record.digest) for record in records}
-    unequal = [seed for seed in seeds if sum(one == seed for one, _ in digests) > 1]
+    unequal = [seed for seed in plans if sum(one == seed for one, _ in digests) > 1]
     if unequal:
         print(f"NOT REPEATABLE: two runs differ for the seeds {unequal}")
-    print(report.totals(records, is_long=options.report))
+    failures = sorted((record for record in records if record.violation), key=lambda record: record.seed)
+    if failures:
+        print(explain(plans[failures[0].seed], failures[0], options))
     return 1 if failures or unequal else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit("interrupted")

@@ -32,7 +32,7 @@ class Recovery:
         deadline = kernel.now + within_s
         acquisitions = self._lock.acquisitions if asks_doctor else 0
         while problem := next(self._problems(acquisitions, asks_doctor=asks_doctor), ""):
-            self._world.trace(f"not recovered: {problem}")
+            self._world.trace(f"waiting, because {problem}")
             if kernel.now > deadline:
                 break
             sleep(2)

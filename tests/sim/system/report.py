@@ -36,11 +36,11 @@ def totals(records: Sequence[Record], *, is_long: bool) -> str:
 
     acted = automatic_actions.acted(section("log"))
     rows = {
-        "failed seeds": ", ".join(str(record.seed) for record in records if record.violation) or "none",
+        "failed seeds": ", ".join(map(str, sorted({record.seed for record in records if record.violation}))) or "none",
         "faults": counted("fault"),
         "progress": counted("progress"),
         "excused": counted("excused"),
-        "routes that never succeeded": missing(requests.routes(), section("route")),
+        "routes without a successful generated request": missing(requests.routes(), section("route")),
         "settings never drawn": missing(settings.drawable(), section("setting")),
         "automatic actions that never acted": missing(automatic_actions.IN_REACH, acted),
     }

@@ -28,7 +28,7 @@ from tests.sim.system.workloads.locks import TTL_S, Lock
 from tests.sim.system.workloads.registers import Registers, write_large_values
 from tests.sim.system.workloads.services import Service, look_up_services
 from tests.sim.system.workloads.sessions import abandon_sessions
-from tests.sim.system.world import PRIMARY, PROGRESS, SECONDARY, Record, World
+from tests.sim.system.world import PRIMARY, PROGRESS, SECONDARY, STARTED, Record, World
 from tests.support.generated import requests, settings
 from tests.torture.promises import RECOVERED_S, Promise
 
@@ -78,7 +78,7 @@ class Run:
             host.boot()
         if problem := self._recovery.wait(2 * RECOVERED_S, asks_doctor=False):
             world.violate(PROGRESS, f"the cluster does not work before any event: {problem}")
-        world.note("everything works")
+        world.note(STARTED)
         self._has_started.set()
         world.calm_at = kernel.now + world.plan.duration_s + LAST_FAULTS_S
         world.operator.start_thread(self._recovery.watch_doctor)

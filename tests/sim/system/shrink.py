@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from tests.sim.system.plan import Plan
 from tests.sim.system.workers import run_all
-from tests.sim.system.world import Record
+from tests.sim.system.world import STARTED, Record
 
 RUNS_MAX = 60
-#: The timeline has all events, and this many of the other lines before the violation.
+#: The timeline has all events, and this many other lines from between the start of the cluster and the violation.
 LINES_MAX = 25
 
 
@@ -39,11 +39,12 @@ def shrink(plan: Plan, record: Record, workers: int) -> tuple[Plan, Record]:
 def describe(plan: Plan, record: Record, *, is_whole: bool) -> str:
     violation = record.violation
     events = [line for line in record.timeline if line[1].startswith("EVENT")]
-    others = [line for line in record.timeline if not line[1].startswith("EVENT")][-LINES_MAX:]
+    started_at = next((at_s for at_s, text in record.timeline if text == STARTED), 0.0)
+    others = [line for line in record.timeline if line[0] >= started_at and line not in events][-LINES_MAX:]
     numbers = "" if is_whole else f" EVENTS={','.join(str(event.number) for event in plan.events) or 0}"
     return "\n".join(
         [
-            f"BROKEN in seed {record.seed}: {violation.rule}.",
+            f'Seed {record.seed} has BROKEN the rule "{violation.rule}":',
             *(f"  {at_s:7.2f} s  {text[:200]}" for at_s, text in sorted(events + others, key=lambda line: line[0])),
             f"  {violation.at_s:7.2f} s  {textwrap.indent(violation.detail, ' ' * 13).lstrip()}",
             f"  To repeat it with a trace: make sim-system SEED={record.seed}{numbers}",

@@ -28,7 +28,15 @@ def test_promises_hold(seed):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_two_runs_of_a_seed_are_equal():
-    assert simulate("--list=8", "--twice") == 0
+    assert simulate("--list=8,5002", "--twice") == 0  # the second logs the path of a configuration file
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "arguments", ["--seeds=0", "--seed=1 --events=999", "--seeds=2 --events=1", "--seed=1 --first=7", "--known=("]
+)
+def test_options_that_would_check_nothing_are_refused(arguments):
+    assert simulate(*arguments.split()) == 2
 
 
 @pytest.mark.slow
@@ -38,7 +46,9 @@ def test_every_route_can_succeed():
 
 
 def test_every_setting_has_values_or_a_reason():
-    assert [key for key, values in settings.drawable().items() if not values] == []
+    without_values = [key for key, values in settings.drawable().items() if not values]
+
+    assert without_values == [], "add values or a reason to tests/support/generated/settings.py"
 
 
 def test_values_and_reasons_name_settings_that_exist():

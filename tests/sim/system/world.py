@@ -30,6 +30,8 @@ SERVER_PORT = 8300
 DEFECT = "No process logs an internal error or crashes"
 REGISTERED = "A service whose checks never failed stays registered"
 PROGRESS = "The workloads make progress"
+#: The line of the timeline after which the events begin.
+STARTED = "everything works"
 
 _TROUBLE_CHECK_S = 0.2
 
@@ -69,6 +71,7 @@ class World:
         self.plan = plan
         self.record = Record(plan.seed)
         self._trace = trace
+        self._directory = str(directory)
         names = [(f"s{n}", PRIMARY) for n in range(1, plan.servers + 1)] + [("c1", PRIMARY), ("c2", PRIMARY)]
         names += [("s9", SECONDARY)] if plan.has_secondary else []
         self.hosts = [
@@ -127,7 +130,7 @@ class World:
 
     def violate(self, rule: str, detail: str, *, excuse: str = "") -> None:
         """End the run with a violation, or only count it if it has an excuse."""
-        if self.plan.known and re.search(self.plan.known, detail):
+        if self.plan.known and re.search(self.plan.known, f"{rule}: {detail}"):
             excuse = "known"
         if excuse:
             self.count("excused", excuse)
@@ -139,12 +142,13 @@ class World:
     def log(self, level: str, event: str, fields: Mapping[str, object]) -> None:
         """Take a line of the running process's log."""
         process = kernel.process
+        event = event.replace(self._directory, "")  # its name differs between runs
         self.count("log", f"{event}: {fields['problem']}" if "problem" in fields else event)
         if event == "refused a request":  # the probes with deleted tokens
             return
         kernel.digest.update(f"{kernel.now} {process} {event}".encode())
         values = " ".join(f"{name}={value}" for name, value in fields.items() if name != "exc_info")
-        line = f"{process}: {event}: {values}"[:400]
+        line = f"{process}: {event}: {values}".replace(self._directory, "")[:400]
         error = fields.get("exc_info")
         if event == "internal error" or (error and level == "err"):
             trace = "".join(traceback.format_exception(error)[-6:]) if isinstance(error, BaseException) else ""

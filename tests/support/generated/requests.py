@@ -71,7 +71,8 @@ class Response:
 
     def __str__(self) -> str:
         names = {0: "a refused connection", 1: "a broken connection", 2: "no response"}
-        return f"{names.get(self.status, self.status)} {self.body[:200].decode(errors='replace')}".strip()
+        text = f"({len(self.body)} bytes)" if b"\0" in self.body[:200] else self.body[:200].decode(errors="replace")
+        return f"{names.get(self.status, self.status)} {text}".strip()
 
     @functools.cached_property
     def json(self) -> Any:

@@ -14,6 +14,7 @@ import importlib
 import logging  # noqa: F401
 import os
 import resource
+import signal
 import ssl
 import subprocess
 import sys
@@ -89,6 +90,7 @@ def _import_product() -> None:
                 importlib.import_module(".".join(("rostra", package, *path.relative_to(root).with_suffix("").parts)))
 
 
+signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the real process removes the runs' directories
 _replace_clocks()
 _replace_processes()
 for _part in (threads, sockets, event_loop, disks, entropy):
