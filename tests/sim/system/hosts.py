@@ -62,7 +62,9 @@ class Host(Machine):
         #: The last time at which it could exchange packets with another host, in either direction.
         self.reachable_at = 0.0
         self.frozen_while_troubled_at = -math.inf
-        self.power_losses = [-math.inf]
+        self._written_back_at = 0.0
+        #: For each power loss: the times between which unsynced writes may have been lost.
+        self._lost_periods: list[tuple[float, float]] = []
         #: When the latest fault of its wall clock ends.
         self.clock_wrong_until = -math.inf
         self._write_back()
@@ -100,10 +102,14 @@ class Host(Machine):
 
     def lose_power(self, rng: random.Random) -> None:
         self.is_on = False
-        self.power_losses.append(kernel.now)
+        self._lost_periods.append((min(self._written_back_at, kernel.now - WRITEBACK_S), kernel.now))
         for process in list(self.processes):
             process.end(-signal.SIGKILL)
         self.disk.lose_power(rng)
+
+    def may_have_lost(self, written_at: float) -> bool:
+        """Return whether a power loss may have undone a write that was never synced."""
+        return any(start < written_at < end for start, end in self._lost_periods)
 
     def _start_agent_after_server(self, booted_at: float) -> None:
         if booted_at != self.booted_at:
@@ -116,4 +122,5 @@ class Host(Machine):
     def _write_back(self) -> None:
         if not self.disk.hangs:
             self.disk.write_back()
+            self._written_back_at = kernel.now
         kernel.after(WRITEBACK_S, self._write_back)

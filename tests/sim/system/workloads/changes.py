@@ -10,7 +10,6 @@ from dataclasses import dataclass
 
 from tests.sim.system.client import Client, look_up
 from tests.sim.system.hosts import Host
-from tests.sim.system.kernel.disks import WRITEBACK_S
 from tests.sim.system.kernel.scheduler import kernel, sleep
 from tests.sim.system.world import PRIMARY, World
 from tests.torture.promises import CURRENT_S, Promise
@@ -162,7 +161,7 @@ class Withdrawal(Change):
         if version.number % 2:
             return world.is_spared(host, since)
         # As in Consul, the status of a TTL check is not synced.
-        if any(0 < at - version.acknowledged_at < WRITEBACK_S for at in host.power_losses):
+        if host.may_have_lost(version.acknowledged_at):
             return False
         return world.is_spared(host, since - DOUBT_S)
 

@@ -8,7 +8,6 @@ import socket
 
 from tests.sim.system.client import Client, look_up
 from tests.sim.system.hosts import Host
-from tests.sim.system.kernel.disks import WRITEBACK_S
 from tests.sim.system.kernel.scheduler import kernel, sleep
 from tests.sim.system.world import REGISTERED, World
 from tests.torture.promises import CURRENT_S, Promise
@@ -46,7 +45,7 @@ class Service:
 
     def keep(self, rng: random.Random) -> None:
         client = Client(self.host)
-        if self._ttl_s and self.host.power_losses[-1] < self._passed_at + WRITEBACK_S:
+        if self._ttl_s and self.host.may_have_lost(self._passed_at):
             self._passes_until = -math.inf  # as in Consul, the status of a TTL check is not synced
         while True:
             if self._ttl_s and self._passed_at < self.host.clock_wrong_until:
