@@ -121,7 +121,7 @@ class Actions:
         if request.effect == "restores":
             world.operator.start_thread(lambda: self._end_restore(response))
         elif request.effect == "leaves":
-            kernel.after(world.rng(kernel.now).uniform(25, 40), host.agent.start)
+            kernel.after(world.rng(kernel.now).uniform(25, 40), host.agent.ensure_running)
         return response
 
     def _touch(self, request: Request, host: Host) -> None:

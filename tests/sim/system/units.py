@@ -91,6 +91,13 @@ class Unit:
         self._watchdog_at = math.inf
         self._check_watchdog(self.process)
 
+    def ensure_running(self) -> None:
+        """Start the unit, as `systemctl start` does: a process that is stopping ends first."""
+        if self.process is None:
+            self.start()
+        elif not self.is_working:
+            kernel.after(1.0, self.ensure_running)
+
     def signal(self, number: int) -> None:
         if self.process is not None:
             send_signal(self.process, number)
