@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 from contextlib import suppress
@@ -37,7 +38,7 @@ class Actions:
         #: The routes that can be aimed at the workloads. Incidents use these.
         self._aimed_routes = [rng.choice(_routes_aimed_at(aim)) for aim in rng.sample(AIMS, rng.randint(1, 3))]
         if any(route.startswith("PUT /v1/snapshot") for route in (*self._routes, *self._aimed_routes)):
-            world.operator.start_thread(partial(self.read, world.primary[0], "GET /v1/snapshot", 30, rng))
+            world.operator.start_thread(partial(self.read, world.primary[0], ["GET /v1/snapshot"], 30, rng))
 
     def act(self, number: int, focus: Host | None, rng: random.Random) -> None:
         """Send a write, or sometimes a burst of one route's writes."""
@@ -78,10 +79,10 @@ class Actions:
             advice = "add an example to tests/support/generated/examples.txt, or a reason to EXCLUDED"
             self._world.violate(PROGRESS, "\n".join([f"these routes never succeeded; {advice}", *failures]))
 
-    def read(self, host: Host, route: str, pause_s: float, rng: random.Random) -> None:
-        """Poll a route at this host, as an open page of the web UI or an application does."""
-        while True:
-            sleep(pause_s * rng.uniform(0.1, 1.9))
+    def read(self, host: Host, routes: list[str], pause_s: float, rng: random.Random) -> None:
+        """Poll these routes in turn at this host, as an open page of the web UI or an application does."""
+        for route in itertools.cycle(routes):
+            sleep(pause_s * rng.uniform(0.1, 1.9) / len(routes))
             with suppress(Unavailable):
                 self._generator.perform(route, rng, self._scene(None) | {"host": [host.name]})
 
@@ -109,6 +110,8 @@ class Actions:
         self._touch(request, host)
         if request.effect == "restores":
             self._begin_restore()
+        elif request.effect == "leaves":  # it can take effect long after the client has given up
+            host.agent.start_after_exit(world.rng(kernel.now).uniform(3, 20))
         response = Client(host).request(
             request.method, request.path, request.body, token=request.token, timeout_s=STREAM_S
         )
@@ -120,8 +123,6 @@ class Actions:
             self._secondary_snapshots.add(response.body)
         if request.effect == "restores":
             world.operator.start_thread(lambda: self._end_restore(response))
-        elif request.effect == "leaves":
-            kernel.after(world.rng(kernel.now).uniform(25, 40), host.agent.ensure_running)
         return response
 
     def _touch(self, request: Request, host: Host) -> None:

@@ -16,7 +16,7 @@ READER = "reader"
 ACTION = "action"
 EVERY_ROUTE = "every route"
 #: The workloads and conditions that only some seeds have. They are events too, so that a failure can shed them.
-OPTIONAL = ("semaphore", "large values", "busy writer", "lock at the other site", "small Raft log")
+OPTIONAL = ("semaphore", "large values", "busy writer", "lock at the other site", "small Raft log", "flaps")
 
 
 @dataclass(frozen=True)

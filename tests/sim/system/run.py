@@ -26,7 +26,7 @@ from tests.sim.system.recovery import Recovery
 from tests.sim.system.workloads import changes
 from tests.sim.system.workloads.locks import TTL_S, Lock
 from tests.sim.system.workloads.registers import Registers, write_large_values
-from tests.sim.system.workloads.services import Service, look_up_services
+from tests.sim.system.workloads.services import Service, flap, look_up_services
 from tests.sim.system.workloads.sessions import abandon_sessions
 from tests.sim.system.world import PRIMARY, PROGRESS, SECONDARY, STARTED, Record, World
 from tests.support.generated import requests, settings
@@ -142,14 +142,14 @@ class Run:
             description = f"{key} = {value!r} at {hosts}"
             world.count("setting" if hosts else "refused setting", key)
         elif event.kind == plans.READER:
-            (route,) = requests.draw_routes(rng, 1, lambda name: name.startswith("GET "))
-            clients = rng.choice((1, 1, 4))
+            clients, count = rng.choice(((1, 1), (1, 6), (4, 1)))
+            routes = requests.draw_routes(rng, count, lambda name: name.startswith("GET "))
             pause_s = rng.choice((10, 30))
             for host in some_hosts:
                 for number in range(clients):
-                    reader = partial(self._actions.read, host, route, pause_s, world.rng(event.seed, host, number))
+                    reader = partial(self._actions.read, host, routes, pause_s, world.rng(event.seed, host, number))
                     host.applications.append(partial(self._after_start, reader))
-            description = f"{clients} clients at each of {some_hosts} poll {route}"
+            description = f"{clients} clients at each of {some_hosts} poll {', '.join(routes)}"
         elif event.kind == "semaphore":
             self._contend(Lock(world, "slots", PRIMARY, limit=2), world.primary)
         elif event.kind == "lock at the other site":
@@ -160,6 +160,9 @@ class Run:
         elif event.kind == "small Raft log":  # so that snapshots are taken and sent
             limits = Limits(segment_bytes=8 << 10, snapshot_log_bytes=16 << 10, chunk_bytes=4 << 10)
             RaftLog.__init__ = partialmethod(RaftLog.__init__, limits=limits)
+        elif event.kind == "flaps":
+            host = rng.choice(world.hosts)
+            host.applications.append(partial(flap, host, rng))
         elif event.kind == "busy writer":
             host = rng.choice(world.primary)
             host.applications.append(partial(self._registers.use, host, rng, 0.3))

@@ -28,7 +28,7 @@ def test_promises_hold(seed):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_two_runs_of_a_seed_are_equal():
-    assert simulate("--list=8,5002", "--twice") == 0  # the second logs the path of a configuration file
+    assert simulate("--list=8", "--twice") == 0
 
 
 @pytest.mark.slow

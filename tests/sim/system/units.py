@@ -91,12 +91,10 @@ class Unit:
         self._watchdog_at = math.inf
         self._check_watchdog(self.process)
 
-    def ensure_running(self) -> None:
-        """Start the unit, as `systemctl start` does: a process that is stopping ends first."""
-        if self.process is None:
-            self.start()
-        elif not self.is_working:
-            kernel.after(1.0, self.ensure_running)
+    def start_after_exit(self, pause_s: float) -> None:
+        """Start the unit again after its process has ended, as an operator who has asked it to leave does."""
+        if self.process is not None:
+            self._restart_s = pause_s
 
     def signal(self, number: int) -> None:
         if self.process is not None:

@@ -102,3 +102,13 @@ def look_up_services(host: Host, services: list[Service], rng: random.Random) ->
     while True:
         sleep(rng.uniform(1, 3))
         rng.choice(services).probe(host)
+
+
+def flap(host: Host, rng: random.Random) -> None:
+    """Keep a service whose check often fails and recovers."""
+    client = Client(host)
+    while True:
+        client.put("/v1/agent/service/register", {"Name": "flapping", "Check": {"TTL": "1m"}})
+        for action in ("pass", "fail") * 10:
+            sleep(rng.uniform(0.5, 5))
+            client.put(f"/v1/agent/check/{action}/service:flapping")
