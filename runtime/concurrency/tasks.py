@@ -83,6 +83,12 @@ class Tasks:
     def __len__(self) -> int:
         return len(self._running)
 
+    async def finish(self, within_s: float) -> None:
+        """Give the running tasks this time to end by themselves, and then stop."""
+        if self._running:
+            await asyncio.wait(list(self._running), timeout=within_s)
+        await self.stop()
+
     async def stop(self, grace_s: float = 5.0) -> None:
         """Cancel all tasks, newest first, and wait. A task that runs on after `grace_s` is logged and abandoned."""
         self.stopped = True

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 from rostra.runtime.observability import log as _log
 from rostra.wire.values.address import unmapped
@@ -19,9 +21,29 @@ async def accept(listener: socket.socket) -> tuple[socket.socket, str]:
 
     Waits while no file descriptor is free. Raises OSError once `listener` is closed.
     """
+    return await _accept(listener, asyncio.get_running_loop().sock_accept)
+
+
+async def accept_or_leave_queued(listener: socket.socket) -> tuple[socket.socket, str]:
+    """Do the same as `accept`, but lose no connection if cancelled. `listener` must stay open until this has ended."""
+    return await _accept(listener, _take_when_readable)
+
+
+async def _take_when_readable(listener: socket.socket) -> tuple[socket.socket, Any]:
+    while True:
+        await until_readable(listener)
+        with contextlib.suppress(BlockingIOError):
+            accepted, peer = listener.accept()
+            accepted.setblocking(False)
+            return accepted, peer
+
+
+async def _accept(
+    listener: socket.socket, take: Callable[[socket.socket], Awaitable[tuple[socket.socket, Any]]]
+) -> tuple[socket.socket, str]:
     while True:
         try:
-            accepted, peer = await asyncio.get_running_loop().sock_accept(listener)
+            accepted, peer = await take(listener)
         except OSError as e:
             if listener.fileno() < 0:
                 raise

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from weakref import WeakValueDictionary
 
 from rostra.runtime.concurrency.tasks import Tasks
-from rostra.runtime.network.accept import accept
+from rostra.runtime.network.accept import accept_or_leave_queued
 from rostra.runtime.tls.contexts import Handshakes, Pace
 
 #: Maximum time for which a silent client holds a connection.
@@ -27,11 +27,16 @@ CLOSING_S = 30.0
 
 
 async def serve(
-    listener: socket.socket, context: ssl.SSLContext, protocol: Callable[[], asyncio.Protocol], handshake_s: float = 0.0
+    listener: socket.socket,
+    context: ssl.SSLContext,
+    protocol: Callable[[], asyncio.Protocol],
+    handshake_s: float = 0.0,
+    owner: Tasks | None = None,
 ) -> None:
     """Accept TLS connections until cancelled, and then abort unfinished handshakes. The caller closes `listener`.
 
-    `handshake_s` is the handshake timeout in seconds, or 0 for the default.
+    `handshake_s` is the handshake timeout in seconds, or 0 for the default. With an `owner`, the handshakes are its
+    tasks, and outlive this call.
     """
     handshakes = Handshakes(lambda: context, pace=PACE, timeout_s=handshake_s or HANDSHAKE_S, closing_s=CLOSING_S)
     of_host: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -41,7 +46,7 @@ async def serve(
             await handshakes.handshake(accepted, protocol, of_host.setdefault(host, asyncio.Lock()))
 
     listener.setblocking(False)
-    async with Tasks("tls") as tasks:
+    async with Tasks("tls") if owner is None else contextlib.nullcontext(owner) as tasks:
         while True:
-            tasks.start("handshake", let_in(*await accept(listener)))
+            tasks.start("handshake", let_in(*await accept_or_leave_queued(listener)))
             await asyncio.sleep(0)  # one per turn; also starts the task, which closes the socket if cancelled

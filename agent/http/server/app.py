@@ -110,6 +110,7 @@ class HttpServer:
         self._refusals = RateLimited(log, REFUSED_EVERY_S)
         self.fast_reads = FastReads(agent.results, agent.metrics)
         self._tasks = Tasks("http")
+        self._handshakes = Tasks("https")
         extend_deadline = partial(self._deadlines.extend, REQUEST_S)
         self.lock_clients = LockClients(
             agent.contact, self._tasks, self._results_of, self.fast_reads.clear, agent.known_locks, extend_deadline
@@ -200,7 +201,8 @@ class HttpServer:
         sockets.set_connection_options(sock)  # a stored socket may be from a release that did not set them
         if tls is not None:
             serving = self._tasks.supervise(
-                f"HTTPS on {host}:{port}", lambda: tls_port.serve(sock, tls, self._new_connection, handshake_s)
+                f"HTTPS on {host}:{port}",
+                lambda: tls_port.serve(sock, tls, self._new_connection, handshake_s, self._handshakes),
             )
             serving.add_done_callback(lambda _: sock.close())
             self._closers[host, port] = serving.cancel
@@ -224,10 +226,12 @@ class HttpServer:
         self._unix_paths.append(path)
 
     async def close(self, timeout_s: float = 5.0) -> None:
-        """Stop accepting, give responses in flight `timeout_s` to finish, and close all connections."""
+        """Stop accepting, give handshakes and then requests `timeout_s` to finish, and close all connections."""
         for listener in self._listeners:
             listener.close()
         await self._tasks.stop(timeout_s)
+        await self._handshakes.finish(timeout_s)
+        await asyncio.sleep(0)  # a connection is made one turn after it was accepted
         self.first_reads.clear()
         await self.fast_reads.close()
         await self.connections.close(timeout_s)

@@ -225,14 +225,20 @@ class Connection(asyncio.Protocol):
 
     def is_unused(self) -> bool:
         """Return whether the connection can be aborted without the loss of a request or a response."""
-        if not self._is_idle or self.transport.is_closing():
-            return False
-        if not self._has_had_input and self._loop.time() - self.last_response_at < FIRST_REQUEST_S:
+        if not self._is_idle or self.transport.is_closing() or self._is_request_on_its_way():
             return False
         with suppress(OSError, ValueError, TypeError):  # the socket is closed
             # A TLS transport does not report the buffer below it, which is empty if the kernel's queue is.
             unsent = self._unsent_bytes() if self._is_tls() else self.transport.get_write_buffer_size()
-            return not unsent and not self._queued_bytes(termios.FIONREAD)
+            return not unsent
+        return False
+
+    def _is_request_on_its_way(self) -> bool:
+        """Return whether the kernel has unread input, or the client has only just connected."""
+        if not self._has_had_input and self._loop.time() - self.last_response_at < FIRST_REQUEST_S:
+            return True
+        with suppress(OSError, ValueError, TypeError):  # the socket is closed
+            return self._queued_bytes(termios.FIONREAD) > 0
         return False
 
     def time_out_head(self) -> None:
@@ -240,7 +246,7 @@ class Connection(asyncio.Protocol):
         self._wake()
 
     def shut_down(self) -> None:
-        """Close the connection after the response that is in flight, if any."""
+        """Close the connection after the response to a request that is in flight or on its way, if any."""
         self._is_shutting_down = True
         self._wake()
 
@@ -333,13 +339,15 @@ class Connection(asyncio.Protocol):
         """Return the head of the next request, or None if there will be none. Raises MalformedRequest."""
         parser = self._parser
         connections = self._server.connections
-        while not self._has_sent_last and (not self._is_shutting_down or self.has_input):
+        while not self._has_sent_last:
             if self._is_head_late:
                 raise MalformedRequest("the request's head did not arrive in time", 408)
             if not self.has_input:
                 if self._has_eof:
                     break
-                self._is_idle = not parser.in_message
+                if self._is_shutting_down and not parser.in_message and not self._is_request_on_its_way():
+                    break
+                self._is_idle = not parser.in_message and not self._is_shutting_down
                 await self._expect_input()
                 self._is_idle = False
                 continue

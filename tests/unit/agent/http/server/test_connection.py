@@ -321,6 +321,7 @@ async def test_body_that_no_handler_reads_is_not_taken_for_a_request(api):
 
 async def test_idle_connection_is_closed(api, monkeypatch):
     monkeypatch.setattr("rostra.agent.http.server.connection.KEEPALIVE_S", 0.05)
+    monkeypatch.setattr("rostra.agent.http.server.connection.FIRST_REQUEST_S", 0.01)
     assert await api.raw(b"") == b""
 
 
