@@ -53,12 +53,16 @@ def meter(monkeypatch):
 
 
 async def test_no_step_grows_with_the_data(meter, tmp_path):
-    small, large = await measure_all(meter, tmp_path / "first")
-    if not SELECTED and describe_unexpected(meter, small, large):
-        # Background work, such as a Raft snapshot, can fall into any case. Growth with the data repeats.
-        small_again, large_again = await measure_all(meter, tmp_path / "second")
-        small = {case: lines | small_again[case] for case, lines in small.items()}
-        large = {case: lines & large_again[case] for case, lines in large.items()}
+    small, large = await measure_all(meter, tmp_path / "first", SELECTED)
+    suspects = [case for case, functions in growth(meter, small, large).items() if set(functions) - EXCEPTED.keys()]
+    if suspects and not SELECTED:
+        # Background work can fall into any case, and in an equal run into the same one. Growth with the data also
+        # repeats if these cases run alone.
+        pattern = f"^({'|'.join(map(re.escape, suspects))})$"
+        small_again, large_again = await measure_all(meter, tmp_path / "second", pattern)
+        for case in suspects:
+            small[case] |= small_again[case]
+            large[case] &= large_again[case]
     if report := describe_unexpected(meter, small, large):
         pytest.fail("\n".join(["The lines executed in one step grow with the data:", *report]), pytrace=False)
     if not SELECTED:
@@ -115,11 +119,13 @@ def all_reads():
     return [*map(reads.Read, others), *reads.EXAMPLES]
 
 
-async def measure_all(meter, directory):
-    """Return the results of the selected cases at both sizes."""
-    cases = [case for case in (*all_reads(), *writes.EXAMPLES) if re.search(SELECTED, case.name)]
-    found = [await measure(meter, directory, size, cases) | measure_samples(meter, size) for size in (SMALL, LARGE)]
-    assert found[0], f"no case matches {SELECTED}"
+async def measure_all(meter, directory, pattern):
+    """Return the results of the matching cases at both sizes."""
+    cases = [case for case in (*all_reads(), *writes.EXAMPLES) if re.search(pattern, case.name)]
+    found = [
+        await measure(meter, directory, size, cases) | measure_samples(meter, size, pattern) for size in (SMALL, LARGE)
+    ]
+    assert found[0], f"no case matches {pattern}"
     return found
 
 
@@ -142,10 +148,10 @@ async def measure(meter, directory, size, cases):
     return found
 
 
-def measure_samples(meter, size):
+def measure_samples(meter, size, pattern):
     """Measure the golden sample of every command. Their fake certificates would stop a server, so only a store runs."""
     assert SAMPLES.keys() == {command.kind for command in COMMANDS}
-    if not any(re.search(SELECTED, f"sample {kind}") for kind in SAMPLES):
+    if not any(re.search(pattern, f"sample {kind}") for kind in SAMPLES):
         return {}
     store = Store()
     store.tables.links.put("dc9", LinkRow("dc9", cluster_id=CLUSTER))
@@ -159,7 +165,7 @@ def measure_samples(meter, size):
             while not (results := meter.step(store.apply_all, entries)[0]):
                 pass
         assert results[0][0] == "ok", (kind, results)
-    return {name: lines for name, lines in found.items() if re.search(SELECTED, name)}
+    return {name: lines for name, lines in found.items() if re.search(pattern, name)}
 
 
 def describe_unexpected(meter, small, large):

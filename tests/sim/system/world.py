@@ -232,8 +232,8 @@ class World:
             self.reshaped_by = "an operator has removed a server"
         elif event == "promoted a server to voter":
             self.removed_servers.discard(name)
-        elif event.startswith("left the cluster") and host.is_server:
-            self.reshaped_by = "a server has left"
+        elif event.startswith(("left the cluster", "stopping without having left")) and host.is_server:
+            self.reshaped_by = "a server has left, or may have"
 
     def _report_unit(self, unit: Unit, text: str) -> None:
         self.count("log", f"{unit.name} {text}")
