@@ -349,7 +349,10 @@ class Dispatcher:
     def _after_round(self, served: Served, request_id: int, since: int, round_: asyncio.Future[int]) -> None:
         del self._node.early_barriers.waiting[round_]
         if round_.cancelled() or round_.exception() is not None:  # another server leads now
-            self._barrier_later(served, request_id, "consistent", since)
+            try:
+                self._barrier_later(served, request_id, "consistent", since)
+            except RostraError as e:  # this server is stopping
+                served.fail(request_id, e)
         else:
             self._node.counts["barriers"] += 1
             self._reply_barrier(served, request_id, since)

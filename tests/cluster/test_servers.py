@@ -16,7 +16,7 @@ from rostra.server.rpc.method import MethodHandler
 from rostra.server.state.discovery.catalog import Deregister, Register
 from rostra.server.state.discovery.health import ServiceInstances
 from rostra.server.state.key_value.kv import GetKey, KeyNames, SetKey
-from rostra.wire.errors import BadRequest, Conflict, RostraError, Timeout
+from rostra.wire.errors import BadRequest, Conflict, NoLeader, RostraError, Timeout
 from rostra.wire.feature_level import LEVEL
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -291,3 +291,22 @@ async def test_a_name_bound_to_a_key_is_refused_with_what_to_do(tmp_path: Path) 
         await server.node.own_write(BindNode(name="x", key_hash="1" * 64, role="client", address="127.0.0.1"))
         with pytest.raises(Conflict, match=r"repeat it then .* else choose another node name"):
             await server.node.own_write(BindNode(name="x", key_hash="2" * 64, role="client", address="127.0.0.1"))
+
+
+async def test_barrier_whose_round_fails_while_the_server_stops_is_no_internal_error(tmp_path, monkeypatch):
+    loop = asyncio.get_running_loop()
+    unhandled = []
+    monkeypatch.setattr(loop, "call_exception_handler", unhandled.append)
+    async with Cluster(tmp_path, size=1) as cluster:
+        leader = await cluster.leading()
+        heartbeat_round = loop.create_future()
+        monkeypatch.setattr(leader.node.raft, "read_index", lambda: heartbeat_round)
+        barrier = asyncio.ensure_future(cluster.session(leader).barrier("consistent"))
+        await eventually(lambda: heartbeat_round in leader.node.early_barriers.waiting)
+        await leader.lifetime.tasks.stop()
+
+        heartbeat_round.set_exception(NoLeader())
+        await eventually(lambda: unhandled or barrier.done())
+
+        assert unhandled == []
+        assert isinstance(barrier.exception(), NoLeader)

@@ -92,9 +92,8 @@ class Unit:
         self._check_watchdog(self.process)
 
     def start_after_exit(self, pause_s: float) -> None:
-        """Start the unit again after its process has ended, as an operator who has asked it to leave does."""
-        if self.process is not None:
-            self._restart_s = pause_s
+        """Start the unit again after its next exit, as an operator who has asked it to leave does."""
+        self._restart_s = pause_s
 
     def signal(self, number: int) -> None:
         if self.process is not None:
