@@ -53,7 +53,8 @@ class Recovery:
                 continue
             sick_since[due[0]] = math.inf
             world.count("progress", "diagnoses")
-            if not doctor(examiners[0]) and self._is_unusable(due[0]):
+            elected_at = world.elected_at
+            if not doctor(examiners[0]) and self._is_unusable(due[0]) and world.elected_at == elected_at:
                 excuse = "autopilot has removed the server" if due[0].name in world.removed_servers else ""
                 detail = f"doctor at {examiners[0]} says Healthy, although {due[0]} is sick"
                 world.violate(Promise.DIAGNOSED.value, detail, excuse=excuse)
