@@ -289,7 +289,7 @@ class Dispatcher:
         try:
             await self._node.at_least(min_index)
             if returning_node:
-                await self.returning.wait(returning_node, min_index)
+                await self.returning.wait(returning_node, query, min_index)
             can = await when_compiled(may_see)
             if not stream.cancelled:
                 answer(query, stream, can)

@@ -2,14 +2,17 @@
 
 Servers that keep their quorum while they are cut off from the clients mark all clients as failed. The clients go on
 calling each other with their last results. They then reconnect one by one, and the first would learn that all others
-have failed. So an agent whose node had failed resumes a watch of instances only when the nodes that failed after the
-watch's index are alive again, or have had time to reconnect. Other watches, such as those of intentions, never wait.
+have failed. So if a watch has instances on nodes that failed after its index, an agent whose node had failed resumes
+it only when those nodes are alive again, or have had time to reconnect. No other watch waits.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Iterable
+from functools import partial
+from typing import Any
 
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.concurrency.slices import next_slice
@@ -19,6 +22,10 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.state.discovery.catalog import SERF_HEALTH
 from rostra.server.state.discovery.health import InstanceQuery
+from rostra.server.state.engine import pacing
+from rostra.server.state.engine.lookups import Lookups
+from rostra.server.state.engine.protocols import Query
+from rostra.server.state.engine.transaction import View
 from rostra.server.state.mesh.gateway import GatewayInstances
 from rostra.server.state.tables import Tables
 from rostra.wire.conventions.jitter import return_s
@@ -36,7 +43,7 @@ class ReturningAgents:
         self._node = node
         self._spawn = spawn
         self._deadlines: LimitedMap[str, float] = LimitedMap(AGENTS_MAX)  # by node name
-        self._waiting: dict[asyncio.Event, tuple[str, int]] = {}  # -> the node name and the watch's index
+        self._waiting: dict[asyncio.Event, tuple[str, list[str]]] = {}  # -> the watcher, and the nodes it waits for
         self._task: asyncio.Task[object] | None = None
 
     def connecting(self, peer: Peer) -> None:
@@ -50,35 +57,49 @@ class ReturningAgents:
         """Return whether a watch of the node `name` must call `wait`. Its `index` is 0 if it has no result yet."""
         return index > 0 and self._is_returning(name) and isinstance(query, InstanceQuery | GatewayInstances)
 
-    async def wait(self, name: str, index: int) -> None:
-        """Wait until every node that failed after `index` is alive again, or until the deadline of the node `name`."""
-        if self._task is None or self._task.done():
-            self._task = on_failure(self._spawn(self._release_due()), self._release_all)
-        released = asyncio.Event()
-        self._waiting[released] = name, index
-        try:
-            await released.wait()
-        finally:
-            del self._waiting[released]
+    async def wait(self, name: str, query: Query[object], index: int) -> None:
+        """Wait until no instance of `query` is on a node that failed after `index`, or until the deadline of `name`."""
+        while self._is_returning(name):
+            failed = await self._node.read_in_slices(partial(_failed_nodes, query, index))
+            if not failed:
+                return
+            if self._task is None or self._task.done():
+                self._task = on_failure(self._spawn(self._release_due()), self._release_all)
+            released = asyncio.Event()
+            self._waiting[released] = name, failed
+            try:
+                await released.wait()
+            finally:
+                del self._waiting[released]
 
     def _is_returning(self, name: str) -> bool:
         return self._node.clock() < self._deadlines.get(name, -math.inf)
 
     async def _release_due(self) -> None:
         while self._waiting:
-            last_failure = await self._node.read(_last_failure)
-            for at, (released, (name, index)) in enumerate(self._waiting.copy().items(), 1):
-                if last_failure <= index or not self._is_returning(name):
+            for at, (released, (name, failed)) in enumerate(self._waiting.copy().items(), 1):
+                while failed and not _failed_at(self._node.tables, failed[-1]):
+                    failed.pop()
+                if not failed or not self._is_returning(name):
                     released.set()
                 if at % WATCHES_AT_ONCE == 0:
                     await next_slice()
             await asyncio.sleep(CHECK_EVERY_S)
 
     def _release_all(self) -> None:
+        self._deadlines.clear()
         for released in self._waiting:
             released.set()
 
 
-def _last_failure(tables: Tables) -> int:
-    """Return the highest index at which a node that is still failed has failed, or 0."""
-    return max((tables.checks.rows[key].modify_index for key in tables.ailing if key[1] == SERF_HEALTH), default=0)
+def _failed_nodes(query: Query[Any], index: int, tables: Tables) -> list[str]:
+    """Return the nodes that have an instance of `query`, and have failed after `index`."""
+    view = View(tables)
+    keys: Iterable[Any] = pacing.paced(query.keys(view))
+    return [key[0] for key in keys if _failed_at(tables, key[0]) > index and query.row(view, key) is not None]
+
+
+def _failed_at(tables: Lookups, node: str) -> int:
+    """Return the index at which a node has failed, or 0 if it is alive or has been removed."""
+    check = tables.checks.get((node, SERF_HEALTH))
+    return check.modify_index if check is not None and check.status != "passing" else 0

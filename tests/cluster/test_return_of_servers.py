@@ -15,6 +15,7 @@ from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.connection import server_link
 from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.server_link import ServerLink
+from rostra.server.rpc import returning_agents
 from rostra.server.state.access.acl import DeleteTokens, SetToken
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.discovery.health import ServiceInstances
@@ -140,7 +141,10 @@ async def test_older_state_wins_once_it_has_a_leader(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_dead", [False, True])
-async def test_returning_agent_keeps_instances_while_the_others_reconnect(tmp_path: Path, is_dead: bool) -> None:
+async def test_returning_agent_waits_only_for_the_instances_of_other_failed_nodes(
+    tmp_path: Path, is_dead: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(returning_agents, "return_s", lambda nodes: 3600)
     async with Cluster(tmp_path, 1) as cluster:
         server = await cluster.leading()
         node = server.node
@@ -150,8 +154,9 @@ async def test_returning_agent_keeps_instances_while_the_others_reconnect(tmp_pa
         await node.own_write(Register("last", skip_node_update=True, service={"name": "db"}))
         results = Results(links["first"])
         db = results.live(ServiceInstances("db"))
+        elsewhere = results.live(ServiceInstances("elsewhere"))
         key = results.live(GetKey("k"))
-        await eventually(lambda: db.rows and key.is_ready)
+        await eventually(lambda: db.rows and key.is_ready and elsewhere.is_ready)
         failures: list[bool] = []
         db.on_change(lambda: failures.append("critical" in repr(db.rows)))
         for link in links.values():
@@ -162,9 +167,10 @@ async def test_returning_agent_keeps_instances_while_the_others_reconnect(tmp_pa
             health._liveness.forget((name, member.key_hash))
             await health._mark(member, "failed")
         await node.own_write(SetKey("k", b""))
+        await node.own_write(Register("external", address="192.0.2.1", service={"name": "elsewhere"}))
 
         links["first"].suspend("")
-        await eventually(lambda: key.rows)
+        await eventually(lambda: key.rows and elsewhere.rows)
         await eventually(lambda: ("first", "serfHealth") not in node.tables.ailing)
         assert not failures
         if is_dead:

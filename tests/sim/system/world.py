@@ -86,7 +86,6 @@ class World:
         self.leaders: dict[str, Host] = {}
         self.elected_at = -math.inf
         self.removed_servers: set[str] = set()
-        self.once_failed_nodes: set[str] = set()
         #: By the name of a session or a key: when an operator's action last named it.
         self.touched_at: dict[str, float] = {}
         #: It is odd while a restore may be in progress. Only what happened within one even epoch can be judged.
@@ -227,8 +226,6 @@ class World:
         if event == "leadership" and "mine=True" in values:
             self.leaders[host.site] = host
             self.elected_at = kernel.now
-        elif event.startswith("node failed"):
-            self.once_failed_nodes.add(name)
         elif event.startswith("autopilot removed a dead server"):
             self.removed_servers.add(name)
         elif event == "removed a server from the cluster":

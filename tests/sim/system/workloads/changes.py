@@ -8,7 +8,6 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from rostra.wire.conventions.jitter import RETURN_S
 from tests.sim.system.client import Client, look_up
 from tests.sim.system.hosts import Host
 from tests.sim.system.kernel.scheduler import kernel, sleep
@@ -32,7 +31,6 @@ class Change:
     """Version N creates object N + 1, and withdraws object N."""
 
     name: str
-    concerns_instances = False
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -61,11 +59,6 @@ class Change:
             world.trace(f"version {number} of {self.name} is acknowledged")
             sleep(rng.uniform(3, 12))
 
-    def _excuse(self, host: Host, since: float) -> str:
-        world = self._world
-        is_returning = host.name in world.once_failed_nodes and not world.is_spared(host, since - RETURN_S)
-        return "a returning agent waits for other failed nodes" if self.concerns_instances and is_returning else ""
-
     def probe(self, host: Host, rng: random.Random) -> None:
         world = self._world
         client = Client(host)
@@ -82,7 +75,7 @@ class Change:
                     and world.is_spared(host, since)
                 ):
                     detail = f"{host} ignores {self.name} {began - due.acknowledged_at:.1f} s after it was acknowledged"
-                    world.violate(Promise.CURRENT.value, detail, excuse=self._excuse(host, since))
+                    world.violate(Promise.CURRENT.value, detail)
             if self._versions:
                 self.warm_up(client, self._versions[-1].number + 1)
 
@@ -125,7 +118,6 @@ class Deny(Change):
 
 class Deregistration(Change):
     name = "a deregistration"
-    concerns_instances = True
 
     def make(self, client: Client, number: int) -> bool:
         service = {"Service": f"moving-{number + 1}"}
@@ -140,7 +132,6 @@ class Withdrawal(Change):
     """An agent deregisters an instance, or fails its check. The agent must then update the catalog."""
 
     name = "the withdrawal of an instance at its agent"
-    concerns_instances = True
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
