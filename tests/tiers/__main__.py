@@ -76,6 +76,8 @@ def run_in_batches(suite: Suite, paths: list[str], logs: Path) -> int:
 
     batches = make_batches(counts.keys() - results.keys(), Times.load(_recorded_times(suite)))
     with suppress(KeyboardInterrupt):
+        if any(batch.groups[0].directory == "tests/lab" for batch in batches):
+            subprocess.run([sys.executable, "-m", "tests.lab.prepare"], check=False)  # the tests report a failure
         Runner(suite, counts, logs, take).run(batches)
 
     failed = sorted({test for result in results.values() for test in result.failed})
