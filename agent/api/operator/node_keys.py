@@ -10,6 +10,7 @@ from rostra.agent.http.routing import Request, Response, Route, json_response, n
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.server.state.engine.rows import read_row
 from rostra.server.state.membership.revoked import RestoreKey, RevokedKeys, RevokedRow
+from rostra.wire.errors import NoLeader, Timeout
 from rostra.wire.methods.members import MEMBER_REVOKE, MEMBER_REVOKE_PREVIOUS, Revocation
 
 
@@ -19,7 +20,16 @@ async def revoke(request: Request, agent: Agent) -> Response:
     `deleted`, `blocked` or `valid`. Servers below feature level 9 give no report.
     """
     wants_report = request.query.flag("report")
-    reply = await agent.servers.call(MEMBER_REVOKE, {"name": request.params["node"]}, caller=request.caller)
+    name = request.params["node"]
+    try:
+        reply = await agent.servers.call(MEMBER_REVOKE, {"name": name}, caller=request.caller)
+    except NoLeader as e:
+        if name != agent.node_name or agent.servers.connected:
+            raise
+        raise Timeout(
+            f"{e}: the outcome is unknown, because a revocation of {name} disconnects this agent."
+            " Check it on another host with `rostra operator node list-revoked`"
+        ) from None
     return json_response(_report(reply) if wants_report and isinstance(reply, dict) else True)
 
 

@@ -241,3 +241,19 @@ def test_a_node_whose_key_was_revoked_is_cut_off_and_does_not_come_back(
     done = founded.server.rostra("operator", "node", "restore", key, token=founded.management)
     assert "may join again" in done.out, done.err
     eventually("it is a member again", lambda: founded.members().get("lost") == "client", 40)
+
+
+def test_revocation_through_the_nodes_own_agent_says_how_to_get_its_result(
+    founded: Founded, module_processes: Processes
+) -> None:
+    host = Host.new(module_processes, "self")
+    assert host.init("-join=-", stdin=founded.new_token()).status == 0
+    host.start()
+    eventually("it is connected", lambda: "self" in host.rostra("members", token=founded.management).out, 20)
+
+    done = host.rostra("operator", "node", "revoke", "self", token=founded.management)
+
+    assert done.status == 1
+    assert "on another host with `rostra operator node list-revoked`" in done.err
+    listed = founded.server.rostra("operator", "node", "list-revoked", token=founded.management).out
+    assert "self" in listed
