@@ -1,1 +1,9 @@
 """The routes of the HTTP API, by resource. Each module has `ROUTES`, and `agent/routes.py` lists the modules."""
+
+from functools import partial
+
+from rostra.agent.http.parameters import parameters
+from rostra.agent.http.routing import Route
+
+#: Declares a route that `?dc=` does not apply to. Unless `query` is given, it takes only the common parameters.
+agent_route = partial(Route, query=parameters(), datacenter=False)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from rostra.agent.api import agent_route
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import anybody
-from rostra.agent.http.parameters import parameters
-from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route
+from rostra.agent.http.routing import JSON_TYPE, Request, Response
 
 FILE = Path(__file__).with_name("openapi.json")
 #: The description, once it has been requested. All responses share it, so slow clients use no further memory.
@@ -22,4 +22,4 @@ async def description(request: Request, agent: Agent) -> Response:
     return Response(200, _loaded[0], {"Content-Type": JSON_TYPE})
 
 
-ROUTES = (Route("GET", "/v1/rostra/openapi.json", description, anybody, query=parameters(), datacenter=False),)
+ROUTES = (agent_route("GET", "/v1/rostra/openapi.json", description, anybody),)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from rostra.agent.api import agent_route
 from rostra.agent.api.agent.conditions import may_diagnose
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import row_by_row
@@ -107,14 +108,6 @@ def _token_remedy(agent: Agent, service_id: str) -> str:
 
 
 ROUTES = (
-    Route(
-        "GET",
-        "/v1/internal/registration-problems",
-        registration_problems,
-        may_diagnose,
-        query=parameters(),
-        datacenter=False,
-        trusts_owner=True,
-    ),
+    agent_route("GET", "/v1/internal/registration-problems", registration_problems, may_diagnose, trusts_owner=True),
     Route("GET", "/v1/internal/refused-registrations", refused_registrations, row_by_row, query=parameters("name")),
 )

@@ -6,9 +6,9 @@ import time
 from contextlib import suppress
 
 from rostra.acl.authorizer import Authorizer
+from rostra.agent.api import agent_route
 from rostra.agent.context import Agent
-from rostra.agent.http.parameters import parameters
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, json_response
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.conditions import Condition
 from rostra.wire.errors import RostraError
@@ -59,14 +59,4 @@ def may_diagnose(can: Authorizer, request: Request, agent: Agent) -> bool:
     return can.operator_read() or can.agent_read(agent.node_name)
 
 
-ROUTES = (
-    Route(
-        "GET",
-        "/v1/agent/conditions",
-        list_conditions,
-        may_diagnose,
-        query=parameters(),
-        datacenter=False,
-        trusts_owner=True,
-    ),
-)
+ROUTES = (agent_route("GET", "/v1/agent/conditions", list_conditions, may_diagnose, trusts_owner=True),)

@@ -11,13 +11,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from rostra.agent.api import agent_route
 from rostra.agent.api.health import named_instance
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.reading.explain import about_site, about_sites, about_watch, candidate
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, json_response
 from rostra.agent.offline.dns_watches import DnsWatches
 from rostra.agent.views.dns_source import CatalogSource, Place, dns_config, make_instance
 from rostra.agent.views.large_data import PacedList, computed
@@ -308,4 +309,4 @@ def _consent(row: Row) -> list[Reason]:
     return [Passing().consent(row) if is_passing else Reason("passing", "none of its checks excludes it")]
 
 
-ROUTES = (Route("GET", "/v1/agent/dns/{name}", explain, at_servers, query=parameters("type"), datacenter=False),)
+ROUTES = (agent_route("GET", "/v1/agent/dns/{name}", explain, at_servers, query=parameters("type")),)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 
 from rostra import __version__
+from rostra.agent.api import agent_route
 from rostra.agent.api.agent.host import describe
 from rostra.agent.api.agent.members import member_json
 from rostra.agent.api.coordinate import coordinate_json
@@ -20,8 +21,7 @@ from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.config import Config
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_read, anybody, operator_read
-from rostra.agent.http.parameters import parameters
-from rostra.agent.http.routing import Request, Response, Route, json_response, remote_address
+from rostra.agent.http.routing import Request, Response, json_response, remote_address
 from rostra.agent.telemetry.gauges import ASK_SERVERS_S, ask_servers, server_stats
 from rostra.agent.views.api_json import Json
 from rostra.agent.views.wan import remote_servers
@@ -294,7 +294,7 @@ _SETTINGS: dict[str, Callable[[Config], object]] = {
 }
 
 ROUTES = (
-    Route("GET", "/v1/agent/self", self_, agent_read, query=parameters(), datacenter=False),
-    Route("GET", "/v1/agent/version", version, anybody, query=parameters(), datacenter=False),
-    Route("GET", "/v1/agent/host", host, operator_read, query=parameters(), datacenter=False),
+    agent_route("GET", "/v1/agent/self", self_, agent_read),
+    agent_route("GET", "/v1/agent/version", version, anybody),
+    agent_route("GET", "/v1/agent/host", host, operator_read),
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 
+from rostra.agent.api import agent_route
 from rostra.agent.cluster.sites.wan_join import join_wan
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_write, operator_write, row_by_row
@@ -12,7 +13,7 @@ from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.reading.read_headers import acl_filtered_header, anonymous
 from rostra.agent.http.reading.read_options import compile_filter
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, json_response
 from rostra.agent.views.api_json import Json
 from rostra.agent.views.wan import remote_servers
 from rostra.runtime.concurrency.slices import each_in_slices
@@ -190,15 +191,8 @@ def _own_server(wan_name: str, own: str) -> str:
 
 
 ROUTES = (
-    Route("GET", "/v1/agent/members", members, row_by_row, query=parameters("filter wan segment"), datacenter=False),
-    Route("PUT", "/v1/agent/join/{address}", join, agent_write, query=parameters("wan"), datacenter=False),
-    Route("PUT", "/v1/agent/leave", leave, agent_write, query=parameters(), datacenter=False),
-    Route(
-        "PUT",
-        "/v1/agent/force-leave/{node}",
-        force_leave,
-        operator_write,
-        query=parameters("prune wan"),
-        datacenter=False,
-    ),
+    agent_route("GET", "/v1/agent/members", members, row_by_row, query=parameters("filter wan segment")),
+    agent_route("PUT", "/v1/agent/join/{address}", join, agent_write, query=parameters("wan")),
+    agent_route("PUT", "/v1/agent/leave", leave, agent_write),
+    agent_route("PUT", "/v1/agent/force-leave/{node}", force_leave, operator_write, query=parameters("prune wan")),
 )

@@ -6,10 +6,11 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator
 
+from rostra.agent.api import agent_route
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_read
 from rostra.agent.http.parameters import parameters
-from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, json_response
+from rostra.agent.http.routing import JSON_TYPE, Request, Response, dump_json, json_response
 from rostra.agent.telemetry.certificates import certificates_of
 from rostra.agent.telemetry.gauges import as_json, as_prometheus
 from rostra.agent.telemetry.proxy_metrics import CONTENT_TYPE, text_of
@@ -70,10 +71,8 @@ async def _lines(agent: Agent) -> AsyncGenerator[bytes, None]:
 
 
 ROUTES = (
-    Route("GET", "/v1/agent/metrics", metrics, agent_read, query=parameters("format"), datacenter=False),
-    Route("GET", "/v1/agent/metrics/certificates", certificates, agent_read, query=parameters(), datacenter=False),
-    Route("GET", "/v1/agent/metrics/proxies", proxies, agent_read, query=parameters(), datacenter=False),
-    Route(
-        "GET", "/v1/agent/metrics/stream", stream, agent_read, query=parameters(), datacenter=False, streams="answer"
-    ),
+    agent_route("GET", "/v1/agent/metrics", metrics, agent_read, query=parameters("format")),
+    agent_route("GET", "/v1/agent/metrics/certificates", certificates, agent_read),
+    agent_route("GET", "/v1/agent/metrics/proxies", proxies, agent_read),
+    agent_route("GET", "/v1/agent/metrics/stream", stream, agent_read, streams="answer"),
 )

@@ -5,10 +5,10 @@
 
 from __future__ import annotations
 
+from rostra.agent.api import agent_route
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import acl_write, operator_read
-from rostra.agent.http.parameters import parameters
-from rostra.agent.http.routing import Request, Response, Route, json_response, remote_address
+from rostra.agent.http.routing import Request, Response, json_response, remote_address
 from rostra.wire.errors import Denied, NoLeader
 
 
@@ -34,6 +34,6 @@ async def step(request: Request, agent: Agent) -> Response:
 
 
 ROUTES = (
-    Route("GET", "/v1/agent/migration", status, operator_read, query=parameters(), datacenter=False),
-    Route("PUT", "/v1/agent/migration/{step}", step, acl_write, query=parameters(), datacenter=False),
+    agent_route("GET", "/v1/agent/migration", status, operator_read),
+    agent_route("PUT", "/v1/agent/migration/{step}", step, acl_write),
 )

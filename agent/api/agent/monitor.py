@@ -6,10 +6,11 @@ import asyncio
 from collections.abc import AsyncGenerator
 from functools import partial
 
+from rostra.agent.api import agent_route
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_read
 from rostra.agent.http.parameters import parameters
-from rostra.agent.http.routing import TEXT_TYPE, Request, Response, Route
+from rostra.agent.http.routing import TEXT_TYPE, Request, Response
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability.log import get, parse_level
 from rostra.runtime.observability.log_lines import LogLines, follow_log
@@ -59,13 +60,7 @@ async def _follow_server_process(agent: Agent, level: str, as_json: bool, caller
 
 
 ROUTES = (
-    Route(
-        "GET",
-        "/v1/agent/monitor",
-        monitor,
-        agent_read,
-        query=parameters("loglevel logjson"),
-        datacenter=False,
-        streams="answer",
+    agent_route(
+        "GET", "/v1/agent/monitor", monitor, agent_read, query=parameters("loglevel logjson"), streams="answer"
     ),
 )

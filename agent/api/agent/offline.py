@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from rostra.agent.api import agent_route
 from rostra.agent.cluster.contact import Phase
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_read
-from rostra.agent.http.parameters import parameters
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, json_response
 from rostra.agent.offline.state import Endurance
 
 
@@ -30,8 +30,4 @@ def _as_json(is_enabled: bool, endurance: Endurance | None) -> dict[str, object]
     }
 
 
-ROUTES = (
-    Route(
-        "GET", "/v1/agent/offline", offline_status, agent_read, query=parameters(), datacenter=False, trusts_owner=True
-    ),
-)
+ROUTES = (agent_route("GET", "/v1/agent/offline", offline_status, agent_read, trusts_owner=True),)

@@ -6,10 +6,10 @@ import re
 from contextlib import closing, suppress
 
 from rostra.acl.authorizer import Authorizer
+from rostra.agent.api import agent_route
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
-from rostra.agent.http.parameters import parameters
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Request, Response, json_response
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.views.inbound_rules import inbound_rules
@@ -65,6 +65,4 @@ def _reads_everything(can: Authorizer, request: Request, agent: Agent) -> bool:
 
 
 _PATH = "/v1/internal/recovery-report"
-ROUTES = (
-    Route("GET", _PATH, recovery_report, _reads_everything, query=parameters(), datacenter=False, trusts_owner=True),
-)
+ROUTES = (agent_route("GET", _PATH, recovery_report, _reads_everything, trusts_owner=True),)

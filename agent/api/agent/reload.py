@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rostra.agent.api import agent_route
 from rostra.agent.api.agent.services import settled
 from rostra.agent.cluster.access.tokens import NAMES
 from rostra.agent.context import Agent
@@ -9,8 +10,8 @@ from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
 from rostra.agent.http.admission.permissions import agent_write
 from rostra.agent.http.errors import HttpError
-from rostra.agent.http.parameters import parameters, read_body
-from rostra.agent.http.routing import Request, Response, Route
+from rostra.agent.http.parameters import read_body
+from rostra.agent.http.routing import Request, Response
 from rostra.mesh.fields import Table
 from rostra.wire.errors import RostraError
 
@@ -43,6 +44,6 @@ async def set_token(request: Request, agent: Agent) -> Response:
 
 
 ROUTES = (
-    Route("PUT", "/v1/agent/reload", reload, agent_write, query=parameters(), datacenter=False, trusts_owner=True),
-    Route("PUT", "/v1/agent/token/{name}", set_token, agent_write, query=parameters(), datacenter=False),
+    agent_route("PUT", "/v1/agent/reload", reload, agent_write, trusts_owner=True),
+    agent_route("PUT", "/v1/agent/token/{name}", set_token, agent_write),
 )

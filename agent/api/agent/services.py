@@ -19,6 +19,7 @@ from urllib.parse import quote
 import orjson
 
 from rostra.acl.authorizer import DENIED
+from rostra.agent.api import agent_route
 from rostra.agent.api.config_entry import as_header
 from rostra.agent.api.site_warnings import site_warnings
 from rostra.agent.checks.check import CRITICAL, MAINTENANCE, PASSING, WARNING, aggregate
@@ -36,7 +37,7 @@ from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.parameters import add_warning, definition_in, parameters, read_body
 from rostra.agent.http.reading.read_headers import acl_filtered_header, anonymous
 from rostra.agent.http.reading.read_options import blocking_wait_s, compile_filter
-from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, json_response
+from rostra.agent.http.routing import JSON_TYPE, Request, Response, dump_json, json_response
 from rostra.agent.proxycfg.upstreams import upstreams_of, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration import following
@@ -533,13 +534,12 @@ _TABLE: Mapping[str, tuple[str, Callable[[Request, Agent], Awaitable[Response]],
 }
 
 ROUTES = tuple(
-    Route(
+    agent_route(
         method,
         f"/v1/agent/{path}",
         handler,
         may,
         query=parameters(names),
-        datacenter=False,
         root="always" if handler in (services, checks, service_maintenance, node_maintenance) else "",
     )
     for path, (method, handler, names, may) in _TABLE.items()

@@ -12,6 +12,7 @@ from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity, is_ambiguous, is_of_datacenter, parse
 from rostra.acl.intention import Intention, decide, precedence, qualified
 from rostra.acl.permission import HttpIntention
+from rostra.agent.api import agent_route
 from rostra.agent.api.connect.source_sites import decide_for_site, linked_sites
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
@@ -172,9 +173,7 @@ async def report(request: Request, agent: Agent) -> Response:
 
 
 ROUTES = (
-    Route(
-        "PUT", "/v1/agent/connect/proxy/{id}", report, holds_key_of_proxy, query=parameters("order"), datacenter=False
-    ),
+    agent_route("PUT", "/v1/agent/connect/proxy/{id}", report, holds_key_of_proxy, query=parameters("order")),
     Route(
         "GET",
         "/v1/agent/connect/ca/leaf/{service}",
@@ -183,14 +182,13 @@ ROUTES = (
         query=parameters("index wait ns"),
         forwards=False,
     ),
-    Route("POST", "/v1/agent/connect/authorize", authorize, once_read, query=parameters(), datacenter=False),
-    Route(
+    agent_route("POST", "/v1/agent/connect/authorize", authorize, once_read),
+    agent_route(
         "GET",
         "/v1/agent/connect/proxy/{id}",
         proxy,
         holds_key_of_proxy,
         query=parameters("hash wait order uses"),
-        datacenter=False,
         if_refused=close_proxy,
     ),
 )

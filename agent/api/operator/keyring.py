@@ -9,13 +9,14 @@ from __future__ import annotations
 import binascii
 import re
 
+from rostra.agent.api import agent_route
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
 from rostra.agent.http.admission.permissions import operator_read, operator_write
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import decode_body, parameters
-from rostra.agent.http.routing import Request, Response, Route
+from rostra.agent.http.routing import Request, Response
 from rostra.agent.views.wan import remote_servers
 from rostra.mesh.fields import Table
 from rostra.runtime.concurrency.slices import each_in_slices
@@ -86,9 +87,9 @@ def _errors(lines: list[str]) -> str:
 
 _QUERY = parameters("relay-factor local-only")
 ROUTES = (
-    Route("GET", "/v1/operator/keyring", keys, operator_read, query=_QUERY, datacenter=False),
+    agent_route("GET", "/v1/operator/keyring", keys, operator_read, query=_QUERY),
     *(
-        Route(method, "/v1/operator/keyring", change, operator_write, query=_QUERY, datacenter=False)
+        agent_route(method, "/v1/operator/keyring", change, operator_write, query=_QUERY)
         for method in ("POST", "PUT", "DELETE")
     ),
 )
