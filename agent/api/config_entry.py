@@ -432,7 +432,7 @@ _OVERRIDES = Table(
 _PART = Shape(lambda key, row: read_row(ConfigEntryRow, row).entry)
 
 
-def _reads_service(can: Authorizer, request: Request, agent: Agent) -> bool:
+def reads_service(can: Authorizer, request: Request, agent: Agent) -> bool:
     return can.service_read(request.params["service"])
 
 
@@ -506,6 +506,6 @@ ROUTES = (
     Route("GET", "/v1/config/schema/{kind}", schema, anybody, query=parameters()),
     Route("GET", "/v1/config/{entry}", read, at_servers, query=read_parameters("filter ns")),
     Route("DELETE", "/v1/config/{entry}", delete, at_servers, query=parameters("cas ns")),
-    Route("GET", "/v1/discovery-chain/{service}", chain, _reads_service, query=_OF_CHAINS),
-    Route("POST", "/v1/discovery-chain/{service}", chain, _reads_service, query=_OF_CHAINS),
+    Route("GET", "/v1/discovery-chain/{service}", chain, reads_service, query=_OF_CHAINS),
+    Route("POST", "/v1/discovery-chain/{service}", chain, reads_service, query=_OF_CHAINS),
 )

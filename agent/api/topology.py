@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 
-from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, decide
+from rostra.agent.api.config_entry import reads_service
 from rostra.agent.api.ui import EXTERNAL_SOURCE, Summary, checks_by_owner
 from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.agent.context import Agent
@@ -250,12 +250,8 @@ async def topology(request: Request, agent: Agent) -> Response:
     return json_response(shown)
 
 
-def _reads_service(can: Authorizer, request: Request, agent: Agent) -> bool:
-    return can.service_read(request.params["service"])
-
-
 ROUTES = (
     Route(
-        "GET", "/v1/internal/ui/service-topology/{service}", topology, _reads_service, query=read_parameters("kind ns")
+        "GET", "/v1/internal/ui/service-topology/{service}", topology, reads_service, query=read_parameters("kind ns")
     ),
 )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import wraps
 
 from msgspec.structs import replace
@@ -37,14 +36,13 @@ from rostra.agent.http.parameters import (
     parameters,
     read_parameters,
 )
-from rostra.agent.http.routing import Request, Response, Route
+from rostra.agent.http.routing import Handler, Request, Response, Route
 from rostra.server.state.access.acl import (
     RULES_BYTES_MAX,
 )
 
 #: JSON may take six bytes for each byte of the rules.
 _POLICY_BODY_BYTES_MAX = 8 * RULES_BYTES_MAX
-Handler = Callable[[Request, Agent], Awaitable[Response]]
 
 
 def _enabled(handler: Handler) -> Handler:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from contextlib import closing, suppress
 
-from rostra.acl.authorizer import Authorizer
 from rostra.agent.api import agent_route
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.http.admission.permissions import acl_write
 from rostra.agent.http.routing import Request, Response, json_response
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.proxy_choice import service_of
@@ -59,10 +59,5 @@ def _rules(agent: Agent, service: str, token: str) -> Json | None:
     return None
 
 
-def _reads_everything(can: Authorizer, request: Request, agent: Agent) -> bool:
-    """Require `acl:write`, as saving a snapshot does."""
-    return can.acl_write()
-
-
-_PATH = "/v1/internal/recovery-report"
-ROUTES = (agent_route("GET", _PATH, recovery_report, _reads_everything, trusts_owner=True),)
+# It needs `acl:write`, as saving a snapshot does.
+ROUTES = (agent_route("GET", "/v1/internal/recovery-report", recovery_report, acl_write, trusts_owner=True),)

@@ -37,7 +37,7 @@ from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.parameters import add_warning, definition_in, parameters, read_body
 from rostra.agent.http.reading.read_headers import acl_filtered_header, anonymous
 from rostra.agent.http.reading.read_options import blocking_wait_s, compile_filter
-from rostra.agent.http.routing import JSON_TYPE, Request, Response, dump_json, json_response
+from rostra.agent.http.routing import JSON_TYPE, Handler, Request, Response, dump_json, json_response
 from rostra.agent.proxycfg.upstreams import upstreams_of, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration import following
@@ -509,7 +509,7 @@ def service_json(row: ServiceRow, datacenter: str = "") -> Json:
 
 
 #: path → method, handler, additional parameters, and permission check.
-_TABLE: Mapping[str, tuple[str, Callable[[Request, Agent], Awaitable[Response]], str, permissions.May]] = {
+_TABLE: Mapping[str, tuple[str, Handler, str, permissions.May]] = {
     "services": ("GET", services, "filter ns", permissions.local_list),
     "service/{id}": ("GET", service, "hash wait ns", permissions.row_by_row),
     "checks": ("GET", checks, "filter ns", permissions.local_list),

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import NamedTuple
 
 import orjson
 from msgspec import to_builtins
 
 from rostra.acl.intention import HERE, Intention, Origin, decide
-from rostra.agent.cluster.interface import Key, Row
+from rostra.agent.api.acl.lookups import rows_of
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import read_parameters
@@ -19,7 +18,6 @@ from rostra.agent.proxycfg.upstreams import entries_in
 from rostra.agent.views.api_json import Shape
 from rostra.connect_proxy.snapshot import Site
 from rostra.mesh.entries import MESH_KEY
-from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import IntentionRow, RootRow, read_row
 from rostra.server.state.federation.export_targets import ExportedPeers
 from rostra.server.state.federation.site_trust import SiteTrusts
@@ -60,14 +58,10 @@ async def site_roots(request: Request, agent: Agent) -> Response:
     return await request.reads.answer(SiteTrusts(), _SITE.view(issuers, repr(tls), join=join))
 
 
-async def _rows(request: Request, query: Query[object]) -> Mapping[Key, Row]:
-    return (await request.reads.rows(query)).rows
-
-
 async def linked_sites(request: Request) -> list[Site]:
     """Return the linked sites whose trust bundles are known."""
     try:
-        return [*map(site_of, (await _rows(request, SiteTrusts())).values())]
+        return [*map(site_of, (await rows_of(request, SiteTrusts())).values())]
     except BadRequest:  # the servers are too old to have links
         return []
 
@@ -79,7 +73,7 @@ async def origin_of(request: Request, name: str, destination: str) -> Origin | N
     site = next((site for site in await linked_sites(request) if site.name == name), None)
     if site is None:
         return None
-    is_exported = site.is_peer and name in await _rows(request, ExportedPeers(destination))
+    is_exported = site.is_peer and name in await rows_of(request, ExportedPeers(destination))
     return Origin(name, site.is_peer, is_exported)
 
 
@@ -87,12 +81,12 @@ async def decide_for_site(
     request: Request, site: str, source: str, destination: str, default_allow: bool
 ) -> SiteDecision:
     """Decide whether the service `source` of another site may connect to `destination`."""
-    rows = await _rows(request, IntentionsFor(destination, source))
+    rows = await rows_of(request, IntentionsFor(destination, source))
     origin = await origin_of(request, site, destination)
     if origin is None:
         return SiteDecision(False, None, None)
     intentions: list[Intention] = [read_row(IntentionRow, row) for row in rows.values()]
-    for row in (await _rows(request, PeerIntentions(destination))).values():
+    for row in (await rows_of(request, PeerIntentions(destination))).values():
         intentions += peer_intentions_of(row)
     return SiteDecision(*decide(source, destination, intentions, default_allow, origin), origin)
 
