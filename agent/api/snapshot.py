@@ -21,7 +21,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import acl_write
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
-from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.http.routing import Handler, Request, Response, Route, json_response
 from rostra.server.state.engine.resource import parts
 from rostra.wire.archive import PIECE_BYTES, STATE_BYTES_MAX, Archive, ArchiveWriter, Origin
 from rostra.wire.conventions.site_changes import describe, to_json
@@ -160,24 +160,12 @@ async def _in_thread(pieces: Iterator[T]) -> AsyncIterator[T]:
         yield piece  # type: ignore[misc]
 
 
+def _upload_route(path: str, handler: Handler, names: str) -> Route:
+    return Route("PUT", path, handler, acl_write, STATE_BYTES_MAX, parameters(names), streams="body")
+
+
 ROUTES = (
     Route("GET", "/v1/snapshot", save, acl_write, query=parameters("stale"), streams="answer"),
-    Route(
-        "PUT",
-        "/v1/snapshot",
-        restore,
-        acl_write,
-        body_bytes_max=STATE_BYTES_MAX,
-        query=parameters("force keep stale"),
-        streams="body",
-    ),
-    Route(
-        "PUT",
-        "/v1/snapshot/preview",
-        preview,
-        acl_write,
-        body_bytes_max=STATE_BYTES_MAX,
-        query=parameters("keep"),
-        streams="body",
-    ),
+    _upload_route("/v1/snapshot", restore, "force keep stale"),
+    _upload_route("/v1/snapshot/preview", preview, "keep"),
 )
