@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, not_forwarded
 from rostra.agent.http.time_range import time_range
-from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods.backup import AUDIT_READ, AUDIT_READ_RANGE, AuditQuery
 
@@ -31,13 +28,9 @@ async def audit(request: Request, agent: Agent) -> Response:
     asked = AuditQuery(actor=actor, kind=kind, name=name, limit=int(limit), verify=request.query.has("verify"))
     if request.query.get("since") or request.query.get("until"):
         asked["since_ms"], asked["until_ms"] = time_range(request)
-    return Response(headers={"Content-Type": "application/x-ndjson"}, pieces=_lines(agent, asked, request.caller))
-
-
-async def _lines(agent: Agent, asked: AuditQuery, caller: Caller) -> AsyncGenerator[bytes, None]:
     method = AUDIT_READ_RANGE if "since_ms" in asked else AUDIT_READ
-    async for piece in agent.servers.download(method, asked, caller=caller):
-        yield piece
+    lines = agent.servers.download(method, asked, caller=request.caller)
+    return Response(headers={"Content-Type": "application/x-ndjson"}, pieces=lines)
 
 
 ROUTES = not_forwarded(
