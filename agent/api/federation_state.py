@@ -5,7 +5,6 @@ Nothing is stored for these routes. They read the catalog and the imported gatew
 
 from __future__ import annotations
 
-from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import read_parameters
@@ -55,18 +54,15 @@ def _state(datacenter: str, gateways: list[Json]) -> Json:
 async def _gateways(request: Request, agent: Agent) -> dict[str, list[Json]]:
     """Return the gateways of each datacenter that has any."""
     try:
-        others = _datacenters(await request.reads.rows(SiteTrusts()))
+        trusts = await request.reads.rows(SiteTrusts())
+        sites = (read_row(SiteTrustRow, row) for row in trusts.rows.values())
+        others = sorted(site.site for site in sites if not site.is_peer)
         found = await request.reads.all(MeshGateways(), *map(ImportedGateways, others))
     except (BadRequest, Conflict):  # the servers are older than mesh gateways
         await request.reads.rows(Roots())  # for an index
         return {}
     named = zip((agent.datacenter, *others), found, strict=True)
     return {name: [*map(instance_json, one.rows.values())] for name, one in named if one.rows}
-
-
-def _datacenters(trusts: RowSet[object]) -> list[str]:
-    sites = (read_row(SiteTrustRow, row) for row in trusts.rows.values())
-    return sorted(site.site for site in sites if not site.is_peer)
 
 
 _STATES = "/v1/internal/federation-states"

@@ -42,8 +42,6 @@ class Secret:
     def __repr__(self) -> str:
         return "***" if self._value else ""
 
-    __str__ = __repr__
-
     def __format__(self, spec: str) -> str:
         return format(repr(self), spec)
 

@@ -60,7 +60,8 @@ def read_watch(given: Mapping[str, Any]) -> Watch:
     path, needs, takes = TYPES[name]
     said = {key for key, value in given.items() if value}
     if unknown := sorted(said - _OF_ALL - {needs, *takes}):
-        raise ValueError(f"Invalid parameters: [{' '.join(unknown)}]; type {name} takes {_listed(needs, takes)}")
+        known = ", ".join(filter(None, (needs, *takes))) or "none"
+        raise ValueError(f"Invalid parameters: [{' '.join(unknown)}]; type {name} takes {known}")
     if needs and needs not in said:
         raise ValueError(f"Must specify a single {needs} to watch")
     if {"service", "state"} <= said:
@@ -85,10 +86,6 @@ def read_watch(given: Mapping[str, Any]) -> Watch:
     token = given.get("token") or ""
     title = f"{name} {given[needs]}" if needs else name
     return Watch(name, title, tuple(parts), query, datacenter, token, bool(given.get("stale")))
-
-
-def _listed(needs: str, takes: tuple[str, ...]) -> str:
-    return ", ".join(filter(None, (needs, *takes))) or "none"
 
 
 def handler_problem(given: Mapping[str, Any]) -> str:

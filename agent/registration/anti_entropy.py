@@ -664,11 +664,9 @@ class AntiEntropy:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting[waiter] = change
         try:
-            if not await wait_at_most(within_s, waiter):
-                return False
+            return await wait_at_most(within_s, waiter)
         finally:
             self._waiting.pop(waiter, None)
-        return True
 
     async def _run(self) -> None:
         while True:

@@ -215,7 +215,9 @@ class RunningAgent:
                 "tell the server process where to join", partial(self.search.feed_server_process, link)
             )
         if self.node.is_server:
-            self._tasks.supervise("link with other datacenters", self._configured_links(agent).run)
+            discovery = Discovery(self._tasks, self.node.config.retry_interval_wan_s)
+            links = ConfiguredLinks(link, agent.results, agent.tokens, lambda: self.node.config, discovery)
+            self._tasks.supervise("link with other datacenters", links.run)
         if self.node.auto_encrypt is not None:
             self._tasks.supervise("auto_encrypt", partial(self.node.auto_encrypt.keep, link, agent.results))
         if agent.offline is not None:
@@ -227,10 +229,6 @@ class RunningAgent:
         self._tasks.supervise("tell systemd", systemd.run_watchdog)
         self._tasks.supervise("garbage collection", tuning.collect_periodically)
         self._tasks.supervise("leak collection", partial(tuning.collect_leaks, agent.results.size_in_rows))
-
-    def _configured_links(self, agent: Agent) -> ConfiguredLinks:
-        discovery = Discovery(self._tasks, self.node.config.retry_interval_wan_s)
-        return ConfiguredLinks(self._link, agent.results, agent.tokens, lambda: self.node.config, discovery)
 
 
 def _restore_drain_default(link: ServerLink, agent: Agent) -> None:

@@ -37,6 +37,7 @@ def server_settings(config: Config) -> dict[str, object]:
     advertise = config.advertise_addr or config.bind_addr
     joins = (*config.retry_join, *config.start_join)
     proofs = secrets(config)
+    joined = joined_servers(Path(data_dir(config))) if data_dir(config) else []
 
     # A development server has no peers, so its Raft timeouts can be as short as the library allows.
     scale = config.raft_multiplier
@@ -55,7 +56,7 @@ def server_settings(config: Config) -> dict[str, object]:
         "wan_port": _wan_port(config),
         "bootstrap_expect": 1 if config.dev or config.bootstrap else config.bootstrap_expect,
         "non_voting_server": config.non_voting_server,
-        "candidates": [*(_with_port(host, config.server_port) for host in joins), *_joined(config)],
+        "candidates": [*(_with_port(host, config.server_port) for host in joins), *joined],
         "secrets": [base64.b64encode(s.value).decode() for s in proofs],
         "secrets_are_local": not config.encrypt.reveal(),
         "dev": config.dev,
@@ -172,10 +173,6 @@ def keeps_tokens(config: Config) -> bool:
     Configuring a join token turns persistence on, as does `acl.enable_token_persistence`.
     """
     return bool(data_dir(config)) and (config.keep_tokens or bool(config.join_token.reveal()))
-
-
-def _joined(config: Config) -> list[str]:
-    return joined_servers(Path(data_dir(config))) if data_dir(config) else []
 
 
 def data_dir(config: Config) -> str:

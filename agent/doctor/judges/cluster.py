@@ -57,17 +57,13 @@ def joins(facts: Facts) -> Verdict:
     faults = [
         Problem(f"{where}: {why}", _TIMED_OUT if "timed out" in why else "")
         for where, why in facts.joins.items()
-        if not _is_of(where, reported)
+        if split_optional_port(where)[0] not in reported
     ]
     if facts.joins and not faults:  # another test reports these hosts
         if any(one.unreachable for one in facts.servers or ()):
             return NotRun("a server is unreachable")
         return NotRun("it depends on trust, which failed")
     return faults
-
-
-def _is_of(address: str, hosts: set[str]) -> bool:
-    return split_optional_port(address)[0] in hosts
 
 
 def trust(facts: Facts) -> Verdict:
