@@ -133,11 +133,9 @@ class Loading(LoadState):
         words = list(argv)
         for name, text in take_flags(words, lambda name: _FLAGS[name].is_switch if name in _FLAGS else None):
             if name not in _FLAGS:
-                self.is_incomplete = True
-                self.problem("", "", f"flag provided but not defined: -{name}{_did_you_mean(name, _FLAGS, '-')}")
+                self.unreadable("", f"flag provided but not defined: -{name}{_did_you_mean(name, _FLAGS, '-')}")
             elif text is None:
-                self.is_incomplete = True
-                self.problem("", "", f"flag needs an argument: -{name}")
+                self.unreadable("", f"flag needs an argument: -{name}")
             elif name == "config-format" and text not in ("hcl", "json"):
                 self.problem("-config-format", "", f'must be "hcl" or "json", not "{text}"')
             else:
@@ -182,24 +180,18 @@ class Loading(LoadState):
         if not format:
             format = os.path.splitext(path)[1].lstrip(".")
             if format not in ("hcl", "json"):
-                self.is_incomplete = True
-                self.problem(
-                    path, "", "the name of a configuration file ends in .json or .hcl (or give -config-format)"
-                )
+                self.unreadable(path, "the name of a configuration file ends in .json or .hcl (or give -config-format)")
                 return
         try:
             if os.stat(path).st_mode & 0o002:
-                self.is_incomplete = True
-                self.problem(path, "", "every user of this host can change it: chmod o-w")
+                self.unreadable(path, "every user of this host can change it: chmod o-w")
                 return
             text = inputs.read_text(path)
         except OSError as e:
-            self.is_incomplete = True
-            self.problem("", "", f"cannot read the configuration file {path}: {e.strerror}")
+            self.unreadable("", f"cannot read the configuration file {path}: {e.strerror}")
             return
         except inputs.InputError as e:
-            self.is_incomplete = True
-            self.problem(e.where, "", e.reason)
+            self.unreadable(e.where, e.reason)
             return
         if text.strip():  # an empty file sets nothing, in JSON too
             self.parse_text(path, text, format)
@@ -210,8 +202,7 @@ class Loading(LoadState):
         try:
             document = hcl.parse_json(text, name) if format == "json" else hcl.parse_hcl(text, name)
         except hcl.SyntaxProblem as e:
-            self.is_incomplete = True
-            self.problem(f"{e.file}:{e.line}:{e.column}", "", e.message)
+            self.unreadable(f"{e.file}:{e.line}:{e.column}", e.message)
             return
         for container, key in document.repeated:
             self.warnings.append(f"{document.where(container, key)}: {key}: given more than once; the last one applies")
@@ -490,7 +481,7 @@ def files_in(found: LoadState, directory: str, *, has_format: bool) -> list[str]
     try:
         names = sorted(os.listdir(directory))
     except OSError as e:
-        cannot_read(found, "directory", directory, why_not(directory, e))
+        found.unreadable("", f"cannot read the configuration directory {directory}: {why_not(directory, e)}")
         return []
     files = []
     skipped = []
@@ -503,7 +494,7 @@ def files_in(found: LoadState, directory: str, *, has_format: bool) -> list[str]
             continue
         if has_suffix or (has_format and not os.path.isdir(path)):
             if reason := _why_no_file(path):
-                cannot_read(found, "file", path, reason)
+                found.unreadable("", f"cannot read the configuration file {path}: {reason}")
             else:
                 files.append(path)
         elif name.lower().rstrip().endswith(SUFFIXES):
@@ -524,11 +515,6 @@ def _is_from_init(path: str) -> bool:
     """
     is_data_directory = any(os.path.exists(os.path.join(path, own)) for own in ("node-id", "founding.key"))
     return is_data_directory or os.path.basename(path) == "recovery.key"
-
-
-def cannot_read(found: LoadState, what: str, path: str, reason: str) -> None:
-    found.is_incomplete = True
-    found.problem("", "", f"cannot read the configuration {what} {path}: {reason}")
 
 
 def why_not(path: str, error: OSError) -> str:

@@ -71,6 +71,11 @@ class LoadState:
     def problem(self, where: str, key: str, message: str) -> None:
         self.problems.append(Problem(where, key, message))
 
+    def unreadable(self, where: str, message: str) -> None:
+        """Report a flag or file whose settings cannot be read."""
+        self.is_incomplete = True
+        self.problem(where, "", message)
+
     def concern(self, where: str, key: str, message: str) -> None:
         """Add a warning that `rostra doctor` repeats: the agent starts, but does not do all that its files ask for."""
         text = str(Problem(where, key, message))
