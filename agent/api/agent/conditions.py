@@ -1,4 +1,6 @@
-"""`/v1/agent/conditions`: the parts of this agent and of the servers that have a problem."""
+"""`/v1/agent/conditions` and `/v1/agent/offline`: the parts of this agent and of the servers that have a problem, and
+how long this host can go on without servers.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +9,11 @@ from contextlib import suppress
 
 from rostra.acl.authorizer import Authorizer
 from rostra.agent.api import agent_route
+from rostra.agent.cluster.contact import Phase
 from rostra.agent.context import Agent
+from rostra.agent.http.admission.permissions import agent_read
 from rostra.agent.http.routing import Request, Response, json_response
+from rostra.agent.offline.state import Endurance
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.conditions import Condition
 from rostra.wire.errors import RostraError
@@ -59,4 +64,29 @@ def may_diagnose(can: Authorizer, request: Request, agent: Agent) -> bool:
     return can.operator_read() or can.agent_read(agent.node_name)
 
 
-ROUTES = (agent_route("GET", "/v1/agent/conditions", list_conditions, may_diagnose, trusts_owner=True),)
+async def offline_status(request: Request, agent: Agent) -> Response:
+    """Reports how long DNS and the mesh of this host can go on without servers, and what ends first. It needs no token
+    on the socket in the agent's data directory.
+    """
+    state = agent.offline
+    if state is None:
+        return json_response(
+            {"Offline": False, "DNS": _endurance_json(False, None), "Mesh": _endurance_json(False, None)}
+        )
+    dns = _endurance_json(state.dns is not None, state.dns_endurance())
+    mesh = _endurance_json(state.mesh is not None, state.mesh_endurance())
+    return json_response({"Offline": state.outage.phase >= Phase.CUT_OFF, "DNS": dns, "Mesh": mesh})
+
+
+def _endurance_json(is_enabled: bool, endurance: Endurance | None) -> dict[str, object]:
+    return {
+        "Enabled": is_enabled,
+        "RemainingSeconds": int(endurance.remaining_s) if endurance else None,
+        "Limit": endurance.limit if endurance else "",
+    }
+
+
+ROUTES = (
+    agent_route("GET", "/v1/agent/conditions", list_conditions, may_diagnose, trusts_owner=True),
+    agent_route("GET", "/v1/agent/offline", offline_status, agent_read, trusts_owner=True),
+)
