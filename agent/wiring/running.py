@@ -21,11 +21,10 @@ from rostra.agent.checks.tls import AgentTls, use_agent_tls
 from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.known_servers import KnownServers
-from rostra.agent.cluster.connection.server_fallback import ServerFallback
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.connection.server_order import go_to_replicas
 from rostra.agent.cluster.connection.server_process import ServerProcess
-from rostra.agent.cluster.connection.sick_servers import SickServers
+from rostra.agent.cluster.connection.sick_servers import ServerFallback, SickServers
 from rostra.agent.cluster.contact import Contact
 from rostra.agent.cluster.membership.coordinate import CoordinateUpdater
 from rostra.agent.cluster.membership.discovery import Discovery

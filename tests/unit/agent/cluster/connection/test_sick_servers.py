@@ -10,11 +10,10 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.cluster.connection import server_fallback, server_link, sick_servers
+from rostra.agent.cluster.connection import server_link, sick_servers
 from rostra.agent.cluster.connection.dialed import ServerAddress
-from rostra.agent.cluster.connection.server_fallback import ServerFallback
 from rostra.agent.cluster.connection.server_link import ServerLink
-from rostra.agent.cluster.connection.sick_servers import SickServers
+from rostra.agent.cluster.connection.sick_servers import ServerFallback, SickServers
 from rostra.wire.errors import NoLeader, Timeout
 from rostra.wire.methods.backup import SNAPSHOT_RESTORE, SNAPSHOT_SAVE
 from rostra.wire.methods.status import SERVER_METRICS, STATUS_LEADER
@@ -127,8 +126,8 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     monkeypatch.setattr(sick_servers, "PROBE_S", 0.05)
     monkeypatch.setattr(sick_servers, "BETTER_S", 0.1)
     monkeypatch.setattr(sick_servers, "RETRY_MIN_S", 0.01)
-    monkeypatch.setattr(server_fallback, "RETURN_EVERY_S", 0.01)
-    monkeypatch.setattr(server_fallback, "RECOVERED_S", 0.1)
+    monkeypatch.setattr(sick_servers, "RETURN_EVERY_S", 0.01)
+    monkeypatch.setattr(sick_servers, "RECOVERED_S", 0.1)
     site = Site(tmp_path)
     loop = asyncio.get_running_loop()
     listeners = [await loop.create_unix_server(one.accept, tmp_path / one.name) for one in site.servers]
@@ -338,7 +337,7 @@ async def test_agent_leaves_a_server_that_sends_only_other_data(site: Site, monk
 async def test_agent_returns_at_once_if_only_its_own_server_is_current(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server_fallback, "RECOVERED_S", math.inf)
+    monkeypatch.setattr(sick_servers, "RECOVERED_S", math.inf)
     await site.start_agent(is_server=True)
     site.servers[0].sicken(BEHIND)
     await site.uses("b")
