@@ -29,8 +29,7 @@ from rostra.agent.cluster.contact import Contact
 from rostra.agent.cluster.membership.coordinate import CoordinateUpdater
 from rostra.agent.cluster.membership.discovery import Discovery
 from rostra.agent.cluster.membership.enrolment import Certificate, follow_server_certificate, follow_server_trust
-from rostra.agent.cluster.membership.indirect_probe import serve_indirect_probes
-from rostra.agent.cluster.membership.join import AgentInfo, JoinListener, ServerHint
+from rostra.agent.cluster.membership.join import AgentInfo, JoinListener, ServerHint, serve_indirect_probes
 from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.cluster.sites.wan_join import ConfiguredLinks
 from rostra.agent.config import Config

@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 
 from rostra.agent.cluster.connection.known_servers import KnownServers
-from rostra.agent.cluster.membership.indirect_probe import serve_indirect_probes
-from rostra.agent.cluster.membership.join import AgentInfo, JoinListener
+from rostra.agent.cluster.membership.join import AgentInfo, JoinListener, serve_indirect_probes
 from rostra.agent.cluster.membership.token_join import join
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.tls.identity import NodeIdentity

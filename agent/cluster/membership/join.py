@@ -2,7 +2,7 @@
 
 A request is one frame with a map `{"kind": ...}`, and gets one frame in response. There are two kinds:
 
-- `ping` shows that the agent is alive. If the request has a `nonce`, the agent signs it (see `indirect_probe.py`).
+- `ping` shows that the agent is alive. If the request has a `nonce`, the agent signs it (`serve_indirect_probes`).
   With the addresses `original` and `clone`, it also tells the agent that a server has refused its clone.
 - `servers` lists the servers that the agent knows.
 
@@ -15,27 +15,32 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import random
 import socket
 import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import asdict, dataclass, fields
 from functools import partial
 from typing import Any
 
+from rostra.agent.cluster.interface import Servers
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.network import listeners
 from rostra.runtime.network.accept import accept
 from rostra.runtime.network.networks import OUTSIDE, Networks
+from rostra.runtime.network.targets import ANYWHERE
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
 from rostra.runtime.tls.contexts import ClosedWithoutData, Handshakes, explain, peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
-from rostra.runtime.tls.liveness_proof import NONCE_BYTES, Prover
+from rostra.runtime.tls.liveness_proof import NONCE_BYTES, PROBE_S, PROOF_BYTES_MAX, Prover
 from rostra.wire.conventions.clones import PART, REMEDY, SHOWN_S, describe_clone
-from rostra.wire.errors import BadRequest, Denied, RostraError
+from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
+from rostra.wire.methods.members import PROBE_PROOF, PROBE_REQUESTS
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.dialing import open_transport
-from rostra.wire.transport.frames import pack, unpack_first
+from rostra.wire.transport.frames import pack, unpack, unpack_first
 from rostra.wire.values.address import host_port, split_optional_port
 
 log = _log.get("join")
@@ -53,6 +58,12 @@ SERVERS_MAX = 256
 ADDRESSES_MAX = 16
 #: OpenSSL's error reasons for a peer that does not speak TLS.
 NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "UNKNOWN_PROTOCOL", "HTTP_REQUEST")
+#: A server asks for fewer. More are dropped.
+PROBES_AT_ONCE = 32
+#: The pause before volunteering again after a lost connection.
+AGAIN_S = 1.0
+#: The pause if the server has enough probers or is too old.
+UNWANTED_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -435,3 +446,33 @@ def _port(data: Mapping[str, object], name: str) -> int:
     if not isinstance(value, int) or not 0 <= value < 65536:
         raise BadRequest(f"the response's {name} is not a port")
     return value
+
+
+async def serve_indirect_probes(servers: Servers, identity: NodeIdentity) -> None:
+    """Probe the nodes that the leader cannot reach (`server/leader/probing.py`), until cancelled.
+
+    Probe requests come only from the server that the agent is connected to. The agent opens a TLS connection to the
+    suspected node, and continues only if the peer has that node's key. The node signs a nonce, and the agent returns
+    the signature to the server. The agent reports nothing else, not even a failure, so that it cannot be used as a
+    port scanner.
+    """
+    async with Tasks("agent.witness") as probes:
+        while True:
+            pause_s = UNWANTED_S
+            try:
+                async with aclosing(servers.download(PROBE_REQUESTS, {})) as orders:
+                    async for order in orders:
+                        if len(probes) < PROBES_AT_ONCE:
+                            probes.start("probe a node", _probe(servers, identity, *unpack(order)[:4]))
+            except RostraError as error:
+                pause_s = AGAIN_S if isinstance(error, NoLeader) else UNWANTED_S
+            await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))  # noqa: S311 - spreads agents, guards nothing
+
+
+async def _probe(servers: Servers, identity: NodeIdentity, host: str, port: int, key_hash: str, nonce: bytes) -> None:
+    if ANYWHERE.refusal(host):  # nodes choose their addresses: refuse host names and cloud metadata addresses
+        return
+    with suppress(OSError, ValueError, RostraError):
+        proof = await fetch_proof(host, port, key_hash, nonce, identity, PROBE_S)
+        if type(proof) is bytes and len(proof) <= PROOF_BYTES_MAX:
+            await servers.call(PROBE_PROOF, {"nonce": nonce, "proof": proof}, timeout_s=PROBE_S, once=True)
