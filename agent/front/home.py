@@ -14,13 +14,15 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from rostra.agent.context import Agent
 from rostra.agent.front.indexes import Indexes, without
-from rostra.agent.front.phase import Phases
 from rostra.agent.http.routing import Request, Response
 from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
-from rostra.server.state.transfer.migration import CUTTING_OVER, FINAL, FOLLOWING, PhaseRow
+from rostra.server.state.engine.rows import read_row
+from rostra.server.state.transfer.migration import CUTTING_OVER, FINAL, FOLLOWING, CurrentPhase, PhaseRow
 from rostra.wire.errors import Conflict, NoLeader, RostraError, Timeout
+from rostra.wire.methods.migration import MIGRATION_REPORT, HostReport
 
 #: The servers end a hold much sooner, unless they lose their leader.
 HOLD_S = 20.0
@@ -35,6 +37,41 @@ REPEAT_DENIED_S = 6.0
 REPEAT_EVERY_S = 0.25
 
 Send = Callable[[Request], Awaitable[Response]]
+LINES_MAX = 20
+
+
+class Phases:
+    """Reads the migration's phase from the servers, and sends them this host's reports."""
+
+    def __init__(self, agent: Agent) -> None:
+        self._agent = agent
+
+    async def fetch(self) -> PhaseRow:
+        """Return the phase after a read barrier. Raises RostraError."""
+        return read_row(PhaseRow, (await self._agent.results.fetch(CurrentPhase())).rows[""])
+
+    async def watch(self, learn: Callable[[PhaseRow], None]) -> None:
+        while True:
+            try:
+                live = self._agent.results.live(CurrentPhase())
+                if "" in live.rows:
+                    learn(read_row(PhaseRow, live.rows[""]))
+                await live.wait_change(live.version, 10.0)
+            except RostraError:
+                await asyncio.sleep(0.5)
+
+    async def report(self, status: Json, acknowledged_epoch: int) -> None:
+        sidecars = [name for name, runner in status["Sidecars"].items() if runner == "consul"]
+        report: HostReport = {
+            "attached": status["Attached"],
+            "fronted": status["Attached"] and status["Fronted"],
+            "acknowledged": acknowledged_epoch,
+            "problems": status["Problems"][:LINES_MAX],
+            "compared": status["Compared"],
+            "differences": status["Differences"][:LINES_MAX],
+            "consul_sidecars": (sidecars + status["ConsulGRPCUsers"])[:LINES_MAX],
+        }
+        await self._agent.servers.call(MIGRATION_REPORT, report)
 
 
 class Home:

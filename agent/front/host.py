@@ -21,11 +21,10 @@ from rostra.agent.front.attachment import Attachment, store
 from rostra.agent.front.comparison import dns_facts
 from rostra.agent.front.consul import ASK_S, ConsulAgent, tls_context
 from rostra.agent.front.grpc_ports import GrpcPorts
-from rostra.agent.front.home import Home
+from rostra.agent.front.home import Home, Phases
 from rostra.agent.front.http import FrontServer
 from rostra.agent.front.obstacles import check_sidecar, obstacles
 from rostra.agent.front.own_ports import OwnPorts
-from rostra.agent.front.phase import Phases
 from rostra.agent.front.probes import Probes
 from rostra.agent.front.services import FollowedServices
 from rostra.agent.front.tokens import DefaultToken, HostToken, is_management

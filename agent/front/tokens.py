@@ -17,7 +17,7 @@ import orjson
 from rostra.agent.context import Agent
 from rostra.agent.front.attachment import Attachment
 from rostra.agent.front.consul import ConsulAgent
-from rostra.agent.front.phase import Phases
+from rostra.agent.front.home import Phases
 from rostra.agent.http.routing import Request
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
