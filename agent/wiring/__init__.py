@@ -6,8 +6,7 @@ server_search.py  known servers and join addresses
 departure.py      leaving the cluster, and announcing a restart
 offline.py        the offline state
 parts.py          `Agent`, with the local state, the caches and the proxies' snapshots
-listening.py      what the listeners share
-http.py           the HTTP API
+listening.py      the HTTP API, and what all listeners share
 mesh.py           the xDS ports, Envoy and the sidecars
 running.py        `RunningAgent`, which has the order of startup; the link to a server, the join port and DNS
 """

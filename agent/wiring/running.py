@@ -50,9 +50,8 @@ from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.agent.views.row_filters import mesh_rule
 from rostra.agent.wiring.departure import Departure
-from rostra.agent.wiring.http import build_http, serve_http
 from rostra.agent.wiring.lifetime import Lifetime
-from rostra.agent.wiring.listening import add_ipv4, listen_error, tls_context
+from rostra.agent.wiring.listening import add_ipv4, build_http, listen_error, serve_http, tls_context
 from rostra.agent.wiring.mesh import listen_ads, serve_mesh
 from rostra.agent.wiring.offline import start_offline_state
 from rostra.agent.wiring.own_node import OwnNode
