@@ -15,7 +15,6 @@ import ssl
 
 from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, WARNING, Result
-from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.agent.checks.url import Url, joined, masked, parse
@@ -70,7 +69,7 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
         return Result(CRITICAL, _failed(method, url, f"read: {error.strerror or error}".lower()))
     except OSError as error:
         return Result(CRITICAL, _failed(method, url, tcp.describe(error, parts.host, parts.port)))
-    except (Malformed, Refused, ValueError) as error:
+    except (Malformed, tcp.Refused, ValueError) as error:
         return Result(CRITICAL, _failed(method, url, str(error)))
     body = response.tail.decode(errors="replace")
     output = f"HTTP {asked} {masked(spec.http)}: {response.status_text} Output: {body}"
@@ -104,7 +103,7 @@ async def _exchange(
     try:
         await asyncio.get_running_loop().create_connection(
             lambda: exchange,
-            sock=await dial(parts.host, parts.port, targets),
+            sock=await tcp.dial(parts.host, parts.port, targets),
             ssl=context,
             server_hostname=(spec.tls_server_name or parts.host) if secure else None,
         )

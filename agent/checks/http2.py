@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
-from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.runtime.clients.client_tls import describe
@@ -114,7 +113,7 @@ async def _ask(
         async with asyncio.timeout(spec.timeout_s):
             context = await in_essential_thread(check_context, spec.tls_skip_verify, "h2") if use_tls else None
             reader, writer = await asyncio.open_connection(
-                sock=await dial(host, port, targets),
+                sock=await tcp.dial(host, port, targets),
                 ssl=context,
                 server_hostname=(spec.tls_server_name or host) if use_tls else None,
                 limit=_PIECE_BYTES,
@@ -133,7 +132,7 @@ async def _ask(
         return Result(CRITICAL, tcp.describe(error, host, port))
     except ProtocolError as error:
         return Result(CRITICAL, f"{address} does not speak HTTP/2: {error}"[:500])
-    except (_Failed, Refused, ValueError) as error:
+    except (_Failed, tcp.Refused, ValueError) as error:
         return Result(CRITICAL, str(error))
 
 

@@ -1,4 +1,7 @@
-"""The TCP check: passing when a connection to host:port opens within the timeout, with TLS if the check asks."""
+"""The TCP check, and the connections of the other checks.
+
+A TCP check passes when a connection to host:port opens within the timeout, with TLS if the check asks.
+"""
 
 from __future__ import annotations
 
@@ -10,19 +13,42 @@ import socket
 import ssl
 from contextlib import suppress
 
+from aiohappyeyeballs import start_connection
+
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
-from rostra.agent.checks.dial import Refused, dial
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.runtime.clients import client_tls
 from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.side_threads import SideThreads
-from rostra.runtime.network import names
+from rostra.runtime.network import event_loop, names
 from rostra.runtime.network.targets import ANYWHERE, Targets
 from rostra.wire.values.address import host_port
 
 #: nsswitch can send the lookup of a port name to a directory server.
 _SERVICE_LOOKUPS = SideThreads(4, "port names")
+HAPPY_EYEBALLS_S = 0.25  # RFC 8305: the delay before the next address is tried in parallel
+
+
+class Refused(Exception):
+    """None of the target's addresses is allowed for checks."""
+
+
+async def dial(host: str, port: int, targets: Targets) -> socket.socket:
+    """Return a connected socket. Raises OSError (LookupFailed for a name) or Refused.
+
+    The `check_targets` setting is enforced after name resolution, so a host name cannot lead to a forbidden address.
+    """
+    infos = await event_loop.address_infos(host, port)
+    refusals = [targets.refusal(info[4][0]) for info in infos]
+    allowed = [info for info, refusal in zip(infos, refusals, strict=True) if not refusal]
+    if not allowed:
+        raise Refused(refusals[0] if refusals else f"{host} has no address")
+    try:
+        return await start_connection(allowed, happy_eyeballs_delay=HAPPY_EYEBALLS_S)
+    except OSError as error:
+        error.__traceback__ = None  # the library's frame refers to the error: a reference cycle
+        raise
 
 
 async def run(spec: CheckSpec, targets: Targets = ANYWHERE, *, awaits_close: bool = False) -> Result:
