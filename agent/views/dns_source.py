@@ -19,8 +19,7 @@ from weakref import WeakKeyDictionary
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.sites.datacenters import Datacenters, Site
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
-from rostra.agent.views.dns_datacenters import DnsDatacenters
-from rostra.agent.views.dns_peer import AgedLive
+from rostra.agent.views.dns_datacenters import AgedLive, DnsDatacenters
 from rostra.agent.views.large_data import SLICE_ROWS, PacedList, in_steps, paced_items
 from rostra.agent.views.link_problem import printable
 from rostra.agent.views.near import CLIENTS_NODE, OWN_NODE, Nearness
