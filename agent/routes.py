@@ -52,7 +52,7 @@ from rostra.agent.api.connect import (
     leaf,
     source_sites,
 )
-from rostra.agent.api.history import retention, undo, versions
+from rostra.agent.api.history import undo, versions
 from rostra.agent.api.operator import (
     audit,
     cluster_ca,
@@ -126,7 +126,6 @@ _MODULES = (
     usage,
     undo,
     versions,
-    retention,
 )
 
 

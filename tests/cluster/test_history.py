@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.api.history import retention, versions
+from rostra.agent.api.history import versions
 from rostra.runtime.clocks import trusted_clock
 from rostra.server.leader.history_pruning import DAY_MS
 from rostra.server.state.history.versions import KV
@@ -175,7 +175,7 @@ async def test_permissions_and_ownership_across_a_link(tmp_path: Path, cli: Cli)
             await sites.converged("dc2")
 
         given = {"to": start + 4, "source": "web", "destination": "db"}
-        for route in (*versions.ROUTES, *retention.ROUTES):
+        for route in versions.ROUTES:
             path = route.path[4:].format(key="app/open", entry="service-defaults/web", policy="reader")
             query = "&".join(f"{name}={value}" for name, value in given.items() if route.accepts(name))
             urls = {f"{path}?dc=dc1&{query}", f"{path.replace('defaults/web', 'intentions/db')}?dc=dc1&{query}"}

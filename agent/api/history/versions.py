@@ -1,4 +1,7 @@
-"""`/v1/rostra/history/OBJECT` and `/v1/rostra/rollback/OBJECT`: list, read, purge and restore earlier versions."""
+"""`/v1/rostra/history/OBJECT` and `/v1/rostra/rollback/OBJECT`: list, read, purge and restore earlier versions.
+
+`/v1/rostra/history/status`, `prefix` and `limits`: which keys have history, and how much of it is kept.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +28,20 @@ from rostra.mesh.entries import INTENTIONS, kind_named
 from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.slices import each_in_slices, sorted_in_slices
 from rostra.server.state.engine.rows import KVRow, read_row
-from rostra.server.state.history.commands import PurgeVersions
+from rostra.server.state.history.commands import DisableHistory, EnableHistory, PurgeVersions, SetHistoryLimits
 from rostra.server.state.history.points import Point, check_gaps, check_reach, not_recorded
-from rostra.server.state.history.queries import ChangesRow, KeyAtRow, TreeAt, TreeChanges
+from rostra.server.state.history.queries import (
+    ChangesRow,
+    EnabledPrefixes,
+    HistoryUsage,
+    KeyAtRow,
+    TreeAt,
+    TreeChanges,
+    UsageRow,
+)
 from rostra.server.state.history.rollback import RollbackKey, RollbackTree
 from rostra.server.state.history.selection import Selection
-from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, SECRET_ENTRY
+from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, SECRET_ENTRY, LimitsRow, ScopeRow
 from rostra.server.state.key_value.kv import GetKey
 from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
 from rostra.wire.methods.history import (
@@ -248,6 +259,41 @@ def _point(request: Request, name: str) -> Point:
     return Point(at_ms=max(at_ms, 1))
 
 
+async def status(request: Request, agent: Agent) -> Response:
+    """Lists the key prefixes that have [history](history.md). With `operator:read`, it adds limits and usage."""
+    prefixes, usage = await request.reads.all(EnabledPrefixes(), HistoryUsage())
+    scopes = sorted(read_row(ScopeRow, row) for row in prefixes.rows.values())
+    listed = [{"Prefix": one.prefix, "Index": one.since_index, "Time": format_time(one.since_ms)} for one in scopes]
+    body: Json = {"Prefixes": listed, "Limits": None, "Usage": {}}
+    for kind, fields in usage.rows.items():
+        row = read_row(UsageRow, fields)
+        limits = read_row(LimitsRow, row.limits)
+        body["Limits"] = {"Versions": limits.versions, "Days": limits.days, "SizeMiB": limits.size_mib}
+        body["Usage"][kind] = {
+            "Versions": row.versions,
+            "Bytes": row.size_bytes,
+            "MaxBytes": limits.bytes_for(str(kind)),
+        }
+    return json_response(body)
+
+
+async def enable(request: Request, agent: Agent) -> Response:
+    """Keeps the earlier versions of all keys with this prefix. Returns false if it was enabled already."""
+    return json_response(await agent.servers.write(EnableHistory(request.params["key"]), caller=request.caller))
+
+
+async def disable(request: Request, agent: Agent) -> Response:
+    """Disables a prefix and deletes its versions. Returns false if a shorter prefix still keeps them."""
+    return json_response(await agent.servers.write(DisableHistory(request.params["key"]), caller=request.caller))
+
+
+async def set_limits(request: Request, agent: Agent) -> Response:
+    """Changes the given limits of the history."""
+    command = SetHistoryLimits(number(request, "versions"), number(request, "days"), number(request, "size-mib"))
+    await agent.servers.write(command, caller=request.caller)
+    return json_response(True)
+
+
 def route(method: str, path: str, handler: Handler, names: str = "") -> Route:
     """Return a route below `/v1/rostra/` that responds with 410 to a point that the history does not have."""
 
@@ -272,7 +318,7 @@ def route(method: str, path: str, handler: Handler, names: str = "") -> Route:
 
 
 _OBJECTS = {"kv/{key}": "recurse", "config/{entry}": "", "intention": "source destination", "policy/{policy}": ""}
-ROUTES = tuple(
+_OF_OBJECTS = tuple(
     route(method, f"{action}/{path}", handler, f"{of_action} {of_object}")
     for path, of_object in _OBJECTS.items()
     for method, action, handler, of_action in (
@@ -282,6 +328,13 @@ ROUTES = tuple(
         ("GET", "rollback", preview, "to"),
         ("PUT", "rollback", rollback, "to cas"),
     )
+)
+ROUTES = (
+    *_OF_OBJECTS,
+    route("GET", "history/status", status),
+    route("PUT", "history/prefix/{key}", enable),
+    route("DELETE", "history/prefix/{key}", disable),
+    route("PUT", "history/limits", set_limits, "versions days size-mib"),
 )
 
 
