@@ -25,8 +25,7 @@ from rostra.agent.definitions.definition import SIDECAR_SUFFIX
 from rostra.agent.front.attachment import Attachment
 from rostra.agent.front.comparison import BODY_BYTES_MAX, Comparison, http_facts
 from rostra.agent.front.consul import PROBE_HEADER, ConsulAgent
-from rostra.agent.front.home import Home, Send
-from rostra.agent.front.indexes import without
+from rostra.agent.front.home import Home, Send, without
 from rostra.agent.front.services import FollowedServices
 from rostra.agent.front.tokens import DefaultToken
 from rostra.agent.http.consul_api import respond

@@ -10,8 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from rostra.agent.front import home
-from rostra.agent.front.home import Home
-from rostra.agent.front.indexes import Indexes
+from rostra.agent.front.home import Home, Indexes
 from rostra.agent.http.routing import Request, Response
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.server.state.transfer.migration import CUTTING_OVER, FOLLOWING, WRITING_BEHIND, PhaseRow
