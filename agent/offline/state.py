@@ -21,8 +21,7 @@ from rostra.agent.offline.leaves import LEAF_KIND, UNUSED_KEPT_S, StoredLeaves
 from rostra.agent.offline.outage import RETURN_REMEDY, AgeLimit, Outage
 from rostra.agent.offline.own_services import OwnServices
 from rostra.agent.offline.record import RecordKey
-from rostra.agent.offline.stamp import StampSlot
-from rostra.agent.offline.state_file import DISK_REMEDY, Owner, StateFile
+from rostra.agent.offline.state_file import DISK_REMEDY, Owner, StampSlot, StateFile
 from rostra.agent.offline.tokens import TOKEN_KIND, StoredTokens
 from rostra.agent.offline.watch import LINGER_S, PROBLEM_S, StoredWatch, StoredWatches, key_of
 from rostra.agent.proxycfg.revocation import TokenProblem

@@ -2,13 +2,19 @@
 
 Ordinary changes are written in the background, at a limited rate. After a restrictive change, the caller awaits
 `commit` before it applies the change. When that returns, the disk has either the change or no valid file.
+
+A file is valid only if it repeats its *stamp*, a random value in the agent's lock file. Replacing one there needs no
+free space, file descriptor or directory access, so it works when the state file cannot be written. Releases without
+`offline_start` truncate the lock file, which invalidates the state that they would not keep current.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import os
 import time
+import weakref
 import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -18,10 +24,10 @@ from typing import NamedTuple
 import msgpack
 
 from rostra.agent.offline.record import Record, RecordKey
-from rostra.agent.offline.stamp import StampSlot, new_stamp
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.observability import conditions
 from rostra.runtime.storage import damaged_files
+from rostra.runtime.storage.data_directory import LOCK_PID_BYTES
 from rostra.runtime.storage.files import sync, write_durably
 from rostra.wire.transport.frames import unpack
 
@@ -41,6 +47,27 @@ COMMIT_S = 2.0
 RETRY_S = 5.0
 DISK_REMEDY = "Free space in the data directory, or look for disk errors in `dmesg`. The agent keeps trying."
 REPLACED = "The agent replaces it when it reaches a server."
+STAMP_BYTES = 32
+
+
+def new_stamp() -> bytes:
+    return os.urandom(STAMP_BYTES // 2).hex().encode()
+
+
+class StampSlot:
+    """The place of one stamp in the lock file. All methods block, and raise OSError."""
+
+    def __init__(self, lock_path: Path, number: int) -> None:
+        self._offset = LOCK_PID_BYTES + number * STAMP_BYTES
+        self._fd = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        weakref.finalize(self, os.close, self._fd)  # not earlier: a thread may still be writing
+
+    def read(self) -> bytes:
+        return os.pread(self._fd, STAMP_BYTES, self._offset)
+
+    def write(self, stamp: bytes) -> None:
+        os.pwrite(self._fd, stamp, self._offset)
+        os.fsync(self._fd)
 
 
 class Owner(NamedTuple):

@@ -25,7 +25,7 @@ from rostra.wire.errors import BadRequest, Conflict
 FORMAT = 1
 #: The same layout while the host has denies, which an older release would ignore.
 FORMAT_WITH_DENIES = 2
-#: A lock file starts with its holder's process ID. What follows is kept: see `agent/offline/stamp.py`.
+#: A lock file starts with its holder's process ID. What follows is kept: see `agent/offline/state_file.py`.
 LOCK_PID_BYTES = 32
 #: Entries checked per directory at startup; a node may have thousands of registered services.
 ENTRIES_LOOKED_AT = 200
