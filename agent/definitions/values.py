@@ -55,6 +55,8 @@ class Secret:
 LOG_LEVELS = ("trace", "debug", "info", "warn", "error")
 _LOG_LEVEL_ALIASES = {"err": "error", "warning": "warn"}
 ANY_ADDRESS = ("0.0.0.0", "::")
+PREFIXES_MAX = 32
+PREFIX_CHARS_MAX = 512
 
 
 def _seconds(text: str) -> float:
@@ -247,6 +249,17 @@ def _session_failure_timeout(value: object) -> float:
     return seconds
 
 
+def _key_prefixes(value: object) -> tuple[str, ...]:
+    prefixes = tuple(dict.fromkeys(_texts(value)))
+    if len(prefixes) > PREFIXES_MAX:
+        raise ValueError(f"must have at most {PREFIXES_MAX} prefixes")
+    if any(prefix.startswith("/") or "*" in prefix or not 0 < len(prefix) <= PREFIX_CHARS_MAX for prefix in prefixes):
+        raise ValueError(
+            f'must have prefixes such as "config/": 1 to {PREFIX_CHARS_MAX} characters, without "*" or a leading "/"'
+        )
+    return prefixes
+
+
 def _durations(value: object) -> dict[str, float]:
     return {key: _seconds(text) if text else 0.0 for key, text in _text_map(value).items()}
 
@@ -285,6 +298,7 @@ SECRET_KEY = Kind("a string", _secret_key, _secret_key)
 #: Blocks that may contain secrets, kept as a JSON list.
 SECRET_BLOCKS = Kind("a block or a list of blocks", _secret_blocks, _secret_blocks, _more_blocks)
 TEXTS = Kind("a list of strings", _texts, lambda text: (text,), concat)
+KEY_PREFIXES = TEXTS._replace(read=_key_prefixes)
 TEXT_MAP = Kind("a map of strings", _text_map, _meta_pair, update)
 DURATIONS = Kind("a map of durations in quotes", _durations, str, update)
 MAP = Kind("a map", _map, str, update)

@@ -18,6 +18,7 @@ from rostra.agent.definitions.values import (
     DURATION,
     DURATIONS,
     HELD_LEVEL,
+    KEY_PREFIXES,
     LOG_LEVEL,
     PORT,
     SECRET_BLOCKS,
@@ -37,7 +38,6 @@ from rostra.agent.definitions.values import (
 )
 from rostra.agent.settings.addresses import ADDRESS, ADDRESSES, HOSTS, JOIN_ADDRESS, LISTEN_ADDRESSES, advertised
 from rostra.agent.settings.joins import RETRY_JOINS, START_JOINS, JoinSource
-from rostra.agent.settings.key_prefixes import KEY_PREFIXES
 from rostra.agent.settings.tolerant import (
     ALLOWED_NETWORKS,
     COMMA_SEPARATED,
