@@ -64,9 +64,8 @@ from rostra.agent.registration.registered import (
     maintenance_row,
     proxy_problem_check,
 )
-from rostra.agent.registration.rights import authorize_registration
+from rostra.agent.registration.rights import authorize_registration, refuse_sockets
 from rostra.agent.registration.sidecar_ports import Listing, SidecarPorts, port_is_busy_here
-from rostra.agent.registration.sockets import refuse_sockets
 from rostra.agent.registration.store import RegistrationStore
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
@@ -132,7 +131,7 @@ class LocalAgent:
     has_acls: bool = False
     sidecar_ports: tuple[int, int] = (21000, 21255)
     expose_ports: tuple[int, int] = (21500, 21755)
-    socket_dirs: tuple[str, ...] = ()  # see sockets.py
+    socket_dirs: tuple[str, ...] = ()  # see rights.py
     drain_timeout_s: float = 0.0
     inherits_address: bool = False  # a sidecar that the agent does not run defaults to its service's address
     check_update_interval_s: float = CHECK_UPDATE_INTERVAL_S
