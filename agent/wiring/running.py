@@ -20,9 +20,8 @@ from rostra.agent.api.agent.dns import in_lines, source_for
 from rostra.agent.checks.tls import AgentTls, use_agent_tls
 from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.connection.dialed import ServerAddress
-from rostra.agent.cluster.connection.known_servers import KnownServers
+from rostra.agent.cluster.connection.known_servers import KnownServers, go_to_replicas
 from rostra.agent.cluster.connection.server_link import ServerLink
-from rostra.agent.cluster.connection.server_order import go_to_replicas
 from rostra.agent.cluster.connection.server_process import ServerProcess
 from rostra.agent.cluster.connection.sick_servers import ServerFallback, SickServers
 from rostra.agent.cluster.contact import Contact

@@ -9,10 +9,9 @@ import time
 from pathlib import Path
 
 from rostra.agent.cluster.connection.dialed import ServerAddress
-from rostra.agent.cluster.connection.known_servers import EVERY_AT_SERVER_S, EVERY_S, KnownServers
+from rostra.agent.cluster.connection.known_servers import EVERY_AT_SERVER_S, EVERY_S, KnownServers, in_order
 from rostra.agent.cluster.connection.saved_servers import FALLBACK_FILE_NAME, FILE_NAME
 from rostra.agent.cluster.connection.server_link import ServerLink
-from rostra.agent.cluster.connection.server_order import in_order
 from rostra.agent.cluster.membership.discovery import Discovery
 from rostra.agent.cluster.membership.join import ServerHint, discover
 from rostra.agent.cluster.membership.node_settings import data_dir

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.cluster.connection.known_servers import KnownServers
-from rostra.agent.cluster.connection.server_order import go_to_replicas, in_order
+from rostra.agent.cluster.connection.known_servers import KnownServers, go_to_replicas, in_order
 from rostra.agent.doctor import servers as doctor
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets

@@ -9,12 +9,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Callable
+import random
+from collections.abc import Callable, Iterable
 from functools import partial
+from hashlib import blake2b
 from pathlib import Path
 
 from rostra.agent.cluster.connection import saved_servers
 from rostra.agent.cluster.connection.dialed import ServerAddress
+from rostra.agent.cluster.connection.server_link import ServerLink, Sickness
 from rostra.agent.cluster.interface import Servers
 from rostra.runtime.storage import damaged_files
 from rostra.runtime.storage.background_writer import BackgroundWriter
@@ -89,3 +92,27 @@ class KnownServers:
 
 def _parse(data: bytes) -> list[ServerAddress]:
     return [ServerAddress(host=host, port=port, key_hash=key) for host, port, key in saved_servers.parse(data)]
+
+
+def in_order(servers: Iterable[ServerAddress], node: str) -> list[ServerAddress]:
+    """Order the servers by rendezvous hashing of node name and server key, which spreads agents evenly.
+
+    When a server is added or removed, only the agents that prefer that server get a new first choice.
+    """
+    return sorted(servers, key=lambda server: blake2b(f"{node} {server.key_hash}".encode(), digest_size=8).digest())
+
+
+async def go_to_replicas(session: ServerLink, known: KnownServers, node: str, every_s: float = EVERY_S) -> None:
+    """Periodically move to the preferred server if that is a read replica, until cancelled.
+
+    A connected agent otherwise stays with its server. This move takes load off the voters, and resumes the watches.
+    """
+    while True:
+        await asyncio.sleep(every_s * random.uniform(0.5, 1.5))  # noqa: S311 - spreads agents, guards nothing
+        for first in in_order(known.now, node)[:1]:
+            if first.key_hash in known.replicas and not _was_sick(session.sickness, first):
+                await session.move_to(first)
+
+
+def _was_sick(sickness: Sickness | None, server: ServerAddress) -> bool:
+    return sickness is not None and sickness.address == server and sickness.is_recently_left

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from rostra.agent.cluster.connection.dialed import ServerAddress
-from rostra.agent.cluster.connection.server_order import in_order
+from rostra.agent.cluster.connection.known_servers import in_order
 
 
 def test_a_new_server_is_the_first_choice_of_its_share_and_all_others_stay() -> None:
