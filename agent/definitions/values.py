@@ -55,6 +55,7 @@ class Secret:
 LOG_LEVELS = ("trace", "debug", "info", "warn", "error")
 _LOG_LEVEL_ALIASES = {"err": "error", "warning": "warn"}
 ANY_ADDRESS = ("0.0.0.0", "::")
+#: The limits of `offline_start.key_prefixes`.
 PREFIXES_MAX = 32
 PREFIX_CHARS_MAX = 512
 

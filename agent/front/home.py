@@ -35,12 +35,13 @@ LATE_FENCE_S = 15.0
 #: A write that is denied in that time is repeated for this long, because the leader's next pass lifts the fence.
 REPEAT_DENIED_S = 6.0
 REPEAT_EVERY_S = 0.25
-
-Send = Callable[[Request], Awaitable[Response]]
+#: The limit on each list in a report.
 LINES_MAX = 20
 INDEXES_MAX = 16_384
 #: A client that keeps sending a foreign index gets a response this often.
 POLL_S = 1.0
+
+Send = Callable[[Request], Awaitable[Response]]
 
 
 def without(request: Request, *names: str) -> Request:
@@ -70,7 +71,7 @@ class Indexes:
     def __init__(self) -> None:
         self._is_own = LimitedMap[int, bool](INDEXES_MAX)  # by the hash of the target and the index
 
-    async def read(self, request: Request, send: Callable[[Request], Awaitable[Response]]) -> Response:
+    async def read(self, request: Request, send: Send) -> Response:
         asked = request.query.get("index")
         if not asked.isdecimal() or asked == "0":
             return await send(request)

@@ -1,6 +1,5 @@
 """What a registration with an agent may ask for: the ACL permissions that it needs, and the sockets of its proxy.
 
-
 A proxy connects to `LocalServiceSocketPath` and creates `LocalBindSocketPath` with its own permissions, and Envoy
 replaces whatever is at that path. Without a limit, `service:write` on one service would be enough to reach Docker's
 socket or the agent's own through the mesh, or to delete a file. Configuration files are the operator's, and may name

@@ -1,7 +1,7 @@
 """This agent's list of the servers and their key hashes. It is fetched from a server, and saved for the next start.
 
 Joining nodes ask any agent for this list (`agent/cluster/membership/join.py`). The list is therefore refreshed
-periodically, even if the agent itself stays connected to the same server for months.
+periodically, even if the agent itself stays connected to the same server for months. `in_order` chooses among them.
 """
 
 from __future__ import annotations

@@ -58,9 +58,9 @@ SERVERS_MAX = 256
 ADDRESSES_MAX = 16
 #: OpenSSL's error reasons for a peer that does not speak TLS.
 NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "UNKNOWN_PROTOCOL", "HTTP_REQUEST")
-#: A server asks for fewer. More are dropped.
+#: The limit on indirect probes. A server asks for fewer. More are dropped.
 PROBES_AT_ONCE = 32
-#: The pause before volunteering again after a lost connection.
+#: The pause before volunteering again as a prober after a lost connection.
 AGAIN_S = 1.0
 #: The pause if the server has enough probers or is too old.
 UNWANTED_S = 60.0
