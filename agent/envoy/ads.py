@@ -31,7 +31,6 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.start_gate import StartGate
 from rostra.agent.envoy.stream import Feed, closed_routes
 from rostra.agent.envoy.supervision.short_drain import short_drain_of
-from rostra.agent.proxycfg.envoy_snapshots import Setting
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds import defaults, protos
 from rostra.agent.xds.abridged import abridged
@@ -41,6 +40,7 @@ from rostra.agent.xds.program import RESET_OBSTACLE, STARTED, SUCCESSOR
 from rostra.agent.xds.resources import dump
 from rostra.agent.xds.session import Session, Update
 from rostra.agent.xds.shapes import LISTENERS, ROUTES
+from rostra.agent.xds.traffic import Setting
 from rostra.agent.xds.upstreams import host_names
 from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.essential_threads import in_essential_thread

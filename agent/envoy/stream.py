@@ -24,7 +24,7 @@ from rostra.agent.envoy.rejections import Rejections
 from rostra.agent.envoy.start_gate import StartGate
 from rostra.agent.envoy.supervision.short_drain import ShortDrain
 from rostra.agent.proxycfg.envoy_mesh_gateway import EnvoyMeshGateway
-from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting, View
+from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, View
 from rostra.agent.proxycfg.placement import Role
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.xds import fallbacks, protos
@@ -32,6 +32,7 @@ from rostra.agent.xds.filters import executable_memory, jwt, older_connections, 
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.session import Encoded, Session, Update
 from rostra.agent.xds.shapes import KINDS, LISTENERS, ROUTES, SECRETS, Compiled, Key
+from rostra.agent.xds.traffic import Setting
 from rostra.agent.xds.upstreams.host_names import Answers, HostNames, have_changed, resolve_listeners, unresolved
 from rostra.mesh.gateways import MESH, TERMINATING
 from rostra.runtime.concurrency.essential_threads import in_essential_thread

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from rostra.agent.cluster.access.authorizers import Known
-from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy, Setting
+from rostra.agent.proxycfg.envoy_snapshots import EnvoyProxy
 from rostra.agent.proxycfg.mesh_gateway import FollowedGateway
 from rostra.agent.proxycfg.snapshots import ProxyConfigs, Resolved
 from rostra.agent.registration.registered import LocalService
-from rostra.agent.xds.traffic import Traffic
+from rostra.agent.xds.traffic import Setting, Traffic
 from rostra.wire.conventions.link_routing import dials_out
 from rostra.wire.conventions.refused_traffic import Problem
 
@@ -54,5 +54,5 @@ class EnvoyMeshGateway(EnvoyProxy):
         if name := next((one.service for one in destinations if one.stale), ""):
             problems += (f"CloseStaleConnections of {name} has no effect in Envoy: let the agent run this gateway",)
         traffic = Traffic(self.row.kind, own, problems=tuple(map(Problem, problems)), mesh_gateway=gateway.snapshot)
-        traffic = traffic._replace(keeps_earlier_listeners=self.setting.keeps_earlier_listeners)
+        traffic = traffic._replace(setting=Setting(keeps_earlier_listeners=self.setting.keeps_earlier_listeners))
         return Resolved(gateway.config, [], True, traffic)

@@ -52,7 +52,7 @@ from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.bounds import ports_of
 from rostra.agent.registration.proxy_choice import settings_of
 from rostra.agent.registration.registered import LocalService
-from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Traffic
+from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Setting, Traffic
 from rostra.connect_proxy.snapshot import UPSTREAMS_MAX, Address, ProxySnapshot
 from rostra.mesh import gateways, proxy_config
 from rostra.mesh.authorizers import recursion_of
@@ -76,27 +76,6 @@ from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import MILLISECOND
 
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1"}
-
-
-class Setting(NamedTuple):
-    """Settings of one connected Envoy and its host.
-
-    `is_whole` is true if that Envoy serves all listeners of its proxy, so that none is left to the built-in proxy.
-    """
-
-    is_whole: bool
-    takes_hatches: bool
-    node_meta: dict[str, str]
-    loopbacks: tuple[str, ...]
-    flow_log: str = ""
-    records: str = ""
-    node_address: str = ""
-    shares_ports: bool = False
-    connections_log: str = ""
-    unknown_keys_log: str = ""
-    allows_resets: bool = False
-    keeps_earlier_listeners: bool = False
-    connections_max: int = 0
 
 
 class View(NamedTuple):
@@ -212,7 +191,7 @@ class EnvoyProxy(FollowedProxy):
             return False
         if traffic.kind == SIDECAR:  # a gateway's entries name its upstreams, so both must change together
             traffic = traffic._replace(own=own._replace(config=traffic.own.config))
-        traffic = traffic._replace(telemetry=answers.resolved.telemetry, records=self.setting.records)
+        traffic = traffic._replace(telemetry=answers.resolved.telemetry)
         self._inputs = answers._replace(resolved=answers.resolved._replace(traffic=traffic)), leaf
         return True
 
@@ -259,9 +238,7 @@ class EnvoyProxy(FollowedProxy):
         proxy = with_defaults(settings_of(self.row), self._of_entries)
         sites = Sites(self._of_entries, here, self._destination)
         config = self._usable(proxy_config.PROXY, proxy)
-        traffic = Traffic(
-            kind, self._own._replace(config=config), has_pages=not self.setting.is_whole, flow_log=self.setting.flow_log
-        )
+        traffic = Traffic(kind, self._own._replace(config=config), has_pages=not self.setting.by_hand)
         if kind == SIDECAR:
             proxy = self._owner.with_agent_settings(proxy)
             traffic = self._of_sidecar(traffic, proxy, here, sites)
@@ -275,17 +252,12 @@ class EnvoyProxy(FollowedProxy):
             self._warn(f"it leads nowhere: write the entry {kind}/{self.row.name}")
         traffic = traffic._replace(
             problems=(*self._problems, *map(Problem, sites.problems)),
-            connections_log=self.setting.connections_log,
-            unknown_keys_log=self.setting.unknown_keys_log,
-            allows_resets=self.setting.allows_resets,
-            keeps_earlier_listeners=self.setting.keeps_earlier_listeners,
-            connections_max=self.setting.connections_max,
-            is_started_by_hand=self.setting.is_whole,
+            setting=self.setting,
             replaces_forwarded=self._owner.replaces_forwarded,
             may_run_scripts=self.setting.takes_hatches and self._owner.takes_hatches,
         )
         linked = {one.inbound.service: one.inbound.entries for one in traffic.linked}
-        engines = ENVOY_SIDECARS if self.setting.is_whole else SIDECARS
+        engines = ENVOY_SIDECARS if self.setting.by_hand else SIDECARS
         settings = ProxySettings(self.row, proxy, self._own.entries, engines, linked)
         return Resolved(config, [], True, traffic, self._telemetry(), settings=settings, blocked=tuple(sites.blocked))
 
@@ -303,10 +275,10 @@ class EnvoyProxy(FollowedProxy):
         placement = self._owner.placement_of(self.row.id)
 
         def step(listener: Json) -> Step:
-            return Step.ENVOY if self.setting.is_whole else step_of(placement, proxy, listener)
+            return Step.ENVOY if self.setting.by_hand else step_of(placement, proxy, listener)
 
         def is_leaving(listener: Json) -> bool:
-            return not self.setting.is_whole and not uses_envoy(proxy, listener)
+            return not self.setting.by_hand and not uses_envoy(proxy, listener)
 
         # A listener that moves to the built-in proxy keeps its protocol and chain. With new ones, Envoy's open
         # connections would be left with routes that are no longer updated, and so with outdated intentions.
@@ -340,7 +312,6 @@ class EnvoyProxy(FollowedProxy):
             exposed=(*self._exposed(proxy), *self._exposed_checks(proxy)),
             has_public=step(proxy).envoy_serves,
             drains_public=step(proxy).envoy_serves and not step(proxy).envoy_listens,
-            shares_ports=self.setting.shares_ports,
         )
 
     def _exposed(self, proxy: Json) -> Iterator[Json]:
@@ -357,7 +328,7 @@ class EnvoyProxy(FollowedProxy):
                 self._warn("an exposed path needs a Path and a ListenerPort")
             elif not is_registered and path.get("local_path_port") not in (None, proxy.get("local_service_port")):
                 self._warn(f"{path['path']} is not exposed: only a registration may name another local port")
-            elif not self.setting.is_whole and any(port == taken for row in rows for _, taken in ports_of(row)):
+            elif not self.setting.by_hand and any(port == taken for row in rows for _, taken in ports_of(row)):
                 self._warn(f"{path['path']} is not exposed: a service of this host has the port {port}")
             else:
                 yield path

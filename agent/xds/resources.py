@@ -46,21 +46,11 @@ class Compiler:
         s = snapshot
         mesh = traffic.own.entries.get(("mesh", "mesh"), {})
         own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope)
-        own = own._replace(
-            flow_log=traffic.flow_log,
-            unknown_keys_log=traffic.unknown_keys_log,
-            shares_ports=traffic.shares_ports,
-            replaces_forwarded=traffic.replaces_forwarded,
-            allows_resets=traffic.allows_resets,
-            keeps_earlier_listeners=traffic.keeps_earlier_listeners,
-            is_started_by_hand=traffic.is_started_by_hand,
-            node=s.node,
-            connections_max=traffic.connections_max,
-        )
-        if traffic.connections_log:
-            own = own._replace(connections_log=traffic.connections_log, proxy_id=s.proxy_id)
+        own = own._replace(setting=traffic.setting, replaces_forwarded=traffic.replaces_forwarded, node=s.node)
+        if traffic.setting.connections_log:
+            own = own._replace(proxy_id=s.proxy_id)
         if is_observed := any(traffic.telemetry):
-            own = own._replace(telemetry=traffic.telemetry, records=traffic.records, proxy_id=s.proxy_id)
+            own = own._replace(telemetry=traffic.telemetry, records=traffic.setting.records, proxy_id=s.proxy_id)
         whole = Compiled(own, problems=[*traffic.problems, *map(Problem, switchover.unapplied(traffic))])
         before = self._parts
         self._parts = {}
@@ -73,7 +63,7 @@ class Compiler:
                     add(compiled, *given)
                     if add in _OUTBOUND:
                         forwarded.send_port(compiled)
-                    if own.connections_log:
+                    if own.setting.connections_log:
                         open_connections.add_reports(compiled, extensions.items, traffic)
                     if extensions.items:
                         extend(compiled, extensions)
@@ -103,7 +93,7 @@ class Compiler:
             whole.switchovers |= compiled.switchovers
             whole.addresses |= compiled.addresses
         self._require_marks(whole)
-        if is_observed and not traffic.records:
+        if is_observed and not traffic.setting.records:
             whole.notes.append("a manually started Envoy creates no spans, and logs as JSON to its own output")
         return whole
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from rostra.acl.headers import with_ascii_host
 from rostra.agent.xds import defaults, spellings
 from rostra.agent.xds.protections import Protective
-from rostra.agent.xds.traffic import Switchover
+from rostra.agent.xds.traffic import Setting, Switchover
 from rostra.connect_proxy.snapshot import Address
 from rostra.mesh import expressions
 from rostra.mesh.fields import Json
@@ -69,28 +69,14 @@ class Own(NamedTuple):
     mesh: Json
     targets: tuple[str, ...]
     scope: str
-    #: The FIFO through which Envoy feeds the flow log, or "".
-    flow_log: str = ""
+    setting: Setting = Setting()
     telemetry: Policy = Policy()
-    #: The FIFO for spans and access logs, or "", and the proxy ID that is written into them.
+    #: `setting.records` if the proxy has telemetry, and the proxy ID that is written into its records and reports.
     records: str = ""
     proxy_id: str = ""
-    #: Whether the listeners that can move to the built-in proxy allow it to listen on their ports.
-    shares_ports: bool = False
-    #: The FIFO to which Envoy reports open connections and streams, or "". See `agent/xds/filters/open_connections.py`.
-    connections_log: str = ""
     #: The agent's setting `proxy.replace_forwarded_headers`.
     replaces_forwarded: bool = False
-    #: The FIFO to which Envoy reports tokens that no key verifies, or "".
-    unknown_keys_log: str = ""
-    #: Whether the listeners for the mesh and for local applications let a client cancel streams at any rate.
-    allows_resets: bool = False
-    #: Whether a release before 0.7.0 has started the Envoy. Its TCP listeners stay as they are until it is reloaded.
-    keeps_earlier_listeners: bool = False
-    is_started_by_hand: bool = False
     node: str = ""
-    #: How many connections the Envoy accepts, or 0 if that is unknown.
-    connections_max: int = 0
 
     def upstream_stat(self, target: str, site: str) -> str:
         """Return the stat prefix of a filter chain that leads to `[SUBSET.]SERVICE`."""
@@ -201,7 +187,7 @@ class Compiled:
         self.addresses.add((at.path, 0) if at.path else (where["socket_address"]["address"], at.port))
         # With reuse_port, each worker has its own socket, and any two Envoys could share a port unnoticed.
         body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
-        if not self.own.keeps_earlier_listeners:
+        if not self.own.setting.keeps_earlier_listeners:
             body["max_connections_to_accept_per_socket_event"] = defaults.ACCEPTS_PER_TURN
         return self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
 
@@ -214,7 +200,7 @@ class Compiled:
         """
         option = {"level": socket.SOL_SOCKET, "name": socket.SO_REUSEPORT, "int_value": 1}
         options = [option | {"state": state} for state in ("STATE_PREBIND", "STATE_BOUND")]
-        return some(socket_options=self.own.shares_ports and not at.path and options)
+        return some(socket_options=self.own.setting.shares_ports and not at.path and options)
 
 
 def some(**fields: object) -> Json:

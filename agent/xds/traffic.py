@@ -164,6 +164,33 @@ class Linked(NamedTuple):
     switchovers: Mapping[str, Switchover] = {}
 
 
+class Setting(NamedTuple):
+    """Settings of one connected Envoy and its host."""
+
+    #: Such an Envoy serves all listeners of its proxy, so that none is left to the built-in proxy.
+    by_hand: bool = False
+    takes_hatches: bool = False
+    node_meta: dict[str, str] = {}
+    loopbacks: tuple[str, ...] = ()
+    #: The FIFO through which Envoy feeds the flow log, or "".
+    flow_log: str = ""
+    #: The FIFO for spans and access logs, or "".
+    records: str = ""
+    node_address: str = ""
+    #: Whether the listeners that can move to the built-in proxy allow it to listen on their ports.
+    shares_ports: bool = False
+    #: The FIFO to which Envoy reports open connections and streams, or "". See `agent/xds/filters/open_connections.py`.
+    connections_log: str = ""
+    #: The FIFO to which Envoy reports tokens that no key verifies, or "".
+    unknown_keys_log: str = ""
+    #: Whether the listeners for the mesh and for local applications let a client cancel streams at any rate.
+    allows_resets: bool = False
+    #: Whether a release before 0.7.0 has started the Envoy. Its TCP listeners stay as they are until it is reloaded.
+    keeps_earlier_listeners: bool = False
+    #: How many connections the Envoy accepts, or 0 if that is unknown.
+    connections_max: int = 0
+
+
 class Traffic(NamedTuple):
     """The part of one proxy's configuration that only Envoy needs: its inbound service, upstreams and listeners.
 
@@ -180,20 +207,12 @@ class Traffic(NamedTuple):
     redirected: tuple[Address, ...] = ()
     has_public: bool = True  # else the built-in proxy has that listener
     has_pages: bool = False  # stats listeners come by xDS, not in the bootstrap
-    flow_log: str = ""  # see `Own`
-    records: str = ""
+    setting: Setting = Setting()
     telemetry: Policy = Policy()
     problems: tuple[Problem, ...] = ()
     drains_public: bool = False  # the built-in proxy has taken that listener, and open connections need its routes
-    shares_ports: bool = False  # see `Own`
     mesh_gateway: GatewaySnapshot | None = None
-    connections_log: str = ""  # see `Own`
     may_run_scripts: bool = False
     replaces_forwarded: bool = False  # see `Own`
-    unknown_keys_log: str = ""  # see `Own`
-    allows_resets: bool = False  # see `Own`
-    keeps_earlier_listeners: bool = False  # see `Own`
-    is_started_by_hand: bool = False
-    connections_max: int = 0  # see `Own`
     refuses_inbound: bool = False  # see `ListenerPlan`
     released: frozenset[tuple[str, int]] = frozenset()  # see `ListenerPlan`

@@ -98,7 +98,7 @@ def discovered(compiled: Compiled, name: str, network_filter: Json) -> Json:
     Envoy closes new connections for as long as it lacks the resource. If the agent cannot reset connections, return the
     filter unchanged, so that changing it drains the listener.
     """
-    if not compiled.own.connections_log:
+    if not compiled.own.setting.connections_log:
         return network_filter
     config = network_filter["typed_config"]
     source = {"config_source": BY_ADS, "type_urls": [config["@type"]]}
@@ -132,12 +132,13 @@ def _reporting(
     fields = {"chain": chain.encode()} | _COMMON | (_INBOUND if destination else _OUTBOUND)
     if destination and is_http and not any(map(_may_rewrite, _applying(extensions, direction))):
         fields |= _REQUEST
-    if not is_http and not own.keeps_earlier_listeners:
+    if not is_http and not own.setting.keeps_earlier_listeners:
         fields |= _DIALED
     if found := switchover.of_filter_chain(own, traffic, listener["name"], config["stat_prefix"], is_http):
         compiled.switchovers[chain_id] = found
         fields |= _DIALED | {"host": "%UPSTREAM_HOST_NAME_WITHOUT_PORT%"}
-    file = typed("access_loggers.file.v3.FileAccessLog", path=own.connections_log, log_format={"json_format": fields})
+    form = {"json_format": fields}
+    file = typed("access_loggers.file.v3.FileAccessLog", path=own.setting.connections_log, log_format=form)
     logs = [_sampled(one, is_http) for one in config.get("access_log", ())]
     logs.append({"name": "rostra.connections", "filter": {"log_type_filter": _PERIODIC}, "typed_config": file})
     config = config | {"access_log": logs, "access_log_options": {"access_log_flush_interval": "1s"}}

@@ -69,7 +69,7 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json, attem
     limited = [extension(limit, stat_prefix="inbound_connection_limit", max_connections=most)] if most else []
     if inbound.protocol != "tcp":
         return [*limited, _of_requests(compiled, inbound, name, action)]
-    if compiled.own.connections_log:
+    if compiled.own.setting.connections_log:
         # Idle HTTP connections from before a change of protocol are not reported, so their routes must stay current.
         as_http = Compiled(compiled.own)
         _of_requests(as_http, inbound, name, action)
@@ -81,7 +81,7 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json, attem
         **attempts or {},
         **flows.of_connections(compiled.own, inbound.service),
     )
-    if not compiled.own.keeps_earlier_listeners:
+    if not compiled.own.setting.keeps_earlier_listeners:
         # Stop reading until the application is connected. Envoy would drop what it has read if it met a reset.
         relay["typed_config"]["max_early_data_bytes"] = 0
     intentions = open_connections.discovered(compiled, name, rbac.of_connections(compiled.own, inbound))
@@ -128,7 +128,7 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
         [*shapes.grpc_stats(inbound.protocol), *bridge, *policy],
         [*jwt_reasons.replies(403, _DENYING_RULE), *_REPLIES] if verifying else _REPLIES,
         {"suppress_envoy_headers": True},  # the caller's Envoy would only replace them
-        allows_resets=compiled.own.allows_resets,
+        allows_resets=compiled.own.setting.allows_resets,
         **protective(early_header_mutation_extensions=early),
         forward_client_cert_details=tells and "SANITIZE_SET",
         set_current_client_cert_details=tells and {"uri": True},

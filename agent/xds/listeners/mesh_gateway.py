@@ -81,7 +81,7 @@ def _add_listeners(
 ) -> None:
     def chain(name: str, cluster: str) -> Json:
         stat = compiled.own.stat("mesh_gateway_" + cluster.partition("~")[0])
-        is_earlier = compiled.own.keeps_earlier_listeners
+        is_earlier = compiled.own.setting.keeps_earlier_listeners
         fields = _EARLIER_ATTEMPTS if is_earlier else attempts.of_gateway(compiled.own).of_filter()
         relay = shapes.tcp_proxy(stat, compiled.own.scope + cluster, **fields)
         return {"name": name, "filters": [relay]}

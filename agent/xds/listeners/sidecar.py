@@ -55,7 +55,7 @@ def add_public(
         return
     action: Json = {"cluster": cluster}
     repeats = None
-    if local.path and "envoy_local_cluster_json" not in config and not compiled.own.keeps_earlier_listeners:
+    if local.path and "envoy_local_cluster_json" not in config and not compiled.own.setting.keeps_earlier_listeners:
         # The kernel refuses a non-blocking `connect` while the socket's accept queue is full.
         action["retry_policy"] = attempts.retries_to_socket(timeout_ns)
         repeats = attempts.to_socket(timeout_ns)
@@ -178,7 +178,7 @@ def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> Json:
         compiled.own.scope + _id(compiled, outbound),
         defaults.for_outbound(config, [outbound]),
         counting,
-        allows_resets=compiled.own.allows_resets,
+        allows_resets=compiled.own.setting.allows_resets,
         **flows.of_requests(compiled.own, outbound.chain["Protocol"]),
     )
 
@@ -280,7 +280,7 @@ def _by_host_header(
         compiled.own.stat(f"upstream.destinations_{port}"),
         compiled.add(ROUTES, name, table),
         defaults.for_outbound(config, upstreams.values()),
-        allows_resets=compiled.own.allows_resets,
+        allows_resets=compiled.own.setting.allows_resets,
         strip_trailing_host_dot=True,
     )
 

@@ -47,7 +47,7 @@ def of_target(own: Own, target: Json, site: str = "") -> Json:
     named = "/".join(
         quote(name, "") for name in (qualified(site, target.get("Service", "")), target.get("ServiceSubset", ""))
     )
-    return some(metadata=(own.flow_log or own.records) and {"filter_metadata": {"rostra": {"target": named}}})
+    return some(metadata=(own.setting.flow_log or own.records) and {"filter_metadata": {"rostra": {"target": named}}})
 
 
 def of_requests(
@@ -72,7 +72,7 @@ def of_requests(
     if into or is_edge:
         causes |= {"route_name": "%ROUTE_NAME%", "jwt": jwt_reasons.OPERATOR}
     settings = _log(own, peer, took, tries, _SIZES, *about, *request, **causes) | _lives(own)
-    if has_jwt_filter and own.unknown_keys_log:
+    if has_jwt_filter and own.setting.unknown_keys_log:
         settings.setdefault("access_log", []).append(_of_unknown_keys(own))
     return settings
 
@@ -118,12 +118,12 @@ def of_proxy_headers(own: Own) -> Json:
 def _of_unknown_keys(own: Own) -> Json:
     """Return the access logger that `agent/flows/collector.py` reads."""
     form = {"json_format": {"jwt": f"%DYNAMIC_METADATA({jwt_rules.NAMESPACE})%"}}
-    file = typed("access_loggers.file.v3.FileAccessLog", path=own.unknown_keys_log, log_format=form)
+    file = typed("access_loggers.file.v3.FileAccessLog", path=own.setting.unknown_keys_log, log_format=form)
     return {"name": "rostra.unknown_keys", "filter": jwt_reasons.may_need_other_keys(), "typed_config": file}
 
 
 def _lives(own: Own) -> Json:
-    return some(access_log_options=own.flow_log and {"access_log_flush_interval": "30s"})
+    return some(access_log_options=own.setting.flow_log and {"access_log_flush_interval": "30s"})
 
 
 def _name(service: str) -> str:
@@ -135,5 +135,5 @@ def _log(own: Own, peer: str, *fields: str, **more: str) -> Json:
 
 
 def _logger(own: Own, keys: Json) -> Json:
-    file = typed("access_loggers.file.v3.FileAccessLog", path=own.flow_log, log_format={"json_format": keys})
-    return some(access_log=own.flow_log and [{"name": "rostra.flows", "typed_config": file}])
+    file = typed("access_loggers.file.v3.FileAccessLog", path=own.setting.flow_log, log_format={"json_format": keys})
+    return some(access_log=own.setting.flow_log and [{"name": "rostra.flows", "typed_config": file}])

@@ -68,7 +68,7 @@ def _listener(own: Own, body: Json) -> Json:
     direction = body.get("traffic_direction", "").lower()
     chains = []
     for chain in body.get("filter_chains", ()):
-        is_unlisted = proxy_protocol.is_for_unlisted(body, chain) and not own.keeps_earlier_listeners
+        is_unlisted = proxy_protocol.is_for_unlisted(body, chain) and not own.setting.keeps_earlier_listeners
         filters = [_filter(own, one, direction, is_unlisted) for one in chain.get("filters", ())]
         chains.append(chain | some(filters=filters))
     if logs and "DisableListenerLogs" not in logs and direction:
@@ -76,7 +76,7 @@ def _listener(own: Own, body: Json) -> Json:
         loggers = []
         if proxy_protocol.LISTENER_FILTER in body.get("listener_filters", ()):
             has_claimed = f"connection.termination_details.contains('{proxy_protocol.REASON}')"
-            if own.keeps_earlier_listeners:
+            if own.setting.keeps_earlier_listeners:
                 tests.append(has_claimed)
             else:
                 loggers.append(_logger(own, "log", direction, _holds(has_claimed), is_unlisted=True))

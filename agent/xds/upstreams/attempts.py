@@ -69,13 +69,13 @@ _EARLIER_ACROSS_SITES = Plan(12, 1, ("0.020s", "0.100s"))
 
 def of_gateway(own: Own) -> Plan:
     """Return the plan with which a terminating or mesh gateway dials."""
-    return _EARLIER if own.keeps_earlier_listeners else WITHIN_SITE
+    return _EARLIER if own.setting.keeps_earlier_listeners else WITHIN_SITE
 
 
 def of_upstream(own: Own, outbound: Outbound, node: Json) -> Plan:
     """Return the plan for the resolver node of a TCP upstream."""
     routes = node.get("SiteRoutes", ())
-    if own.keeps_earlier_listeners:
+    if own.setting.keeps_earlier_listeners:
         return _EARLIER_ACROSS_SITES if routes else _EARLIER
     if _can_eject(outbound.config.get("passive_health_check")):
         return UNTIL_EJECTED
@@ -84,7 +84,7 @@ def of_upstream(own: Own, outbound: Outbound, node: Json) -> Plan:
     may_fail_over = "Failover" in node["Resolver"] or any("Query" in route.target for route in routes)
     has_several_targets = len({route.name for route in routes}) > 1
     # An Envoy that resolves host names itself has no lists for them, and needs attempts instead.
-    return ACROSS_SITES if may_fail_over or has_several_targets or own.is_started_by_hand else TO_ONE_SITE
+    return ACROSS_SITES if may_fail_over or has_several_targets or own.setting.by_hand else TO_ONE_SITE
 
 
 def to_socket(timeout_ns: int) -> Json:

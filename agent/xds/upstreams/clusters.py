@@ -237,10 +237,10 @@ def add_cluster(
         # A changed cluster has no endpoints until Envoy accepts an assignment, so only one threshold changes it.
         is_small = has_only_addresses and sum(map(len, kept)) <= _SMALL_CLUSTER
         listed = min(addresses, _SMALL_CLUSTER) if is_small else addresses
-        settings = defaults.with_connecting_limit(settings, compiled.own.connections_max, listed)
+        settings = defaults.with_connecting_limit(settings, compiled.own.setting.connections_max, listed)
         if not ejects:
             settings = settings | {"outlier_detection": _NO_EJECTION}
-            if compiled.own.is_started_by_hand and not has_only_addresses:  # it gets no lists
+            if compiled.own.setting.by_hand and not has_only_addresses:  # it gets no lists
                 settings["outlier_detection"] = _EJECTION_WITHOUT_LISTS
             elif not is_small:
                 settings["outlier_detection"] = _BRIEF_EJECTION

@@ -50,4 +50,6 @@ def unapplied(traffic: Traffic) -> list[str]:
     names = [one.name for one in traffic.outbound if one.switchover]
     names += [one.inbound.service for one in traffic.linked if one.switchovers]
     why = "the agent cannot close this Envoy's connections; let the agent run it, and see `rostra doctor`"
-    return [f"CloseStaleConnections of {name} has no effect: {why}" for name in names if not traffic.connections_log]
+    if traffic.setting.connections_log:
+        return []
+    return [f"CloseStaleConnections of {name} has no effect: {why}" for name in names]

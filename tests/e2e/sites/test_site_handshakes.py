@@ -19,7 +19,7 @@ from rostra.agent.xds.program import find_envoy
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.shapes import LISTENERS, ROUTES, SECRETS
 from rostra.agent.xds.tls import to_mesh
-from rostra.agent.xds.traffic import Inbound, Traffic
+from rostra.agent.xds.traffic import Inbound, Setting, Traffic
 from rostra.connect_proxy.snapshot import Address, Leaf, ProxySnapshot, Site
 from tests.support.mesh_certs import LeafPair, service_uri
 from tests.support.ports import kept_port
@@ -66,7 +66,7 @@ def port(tmp_path_factory: pytest.TempPathFactory, flow_log: Path) -> Iterator[i
     roots = (OURS.cert_pem,)
     snapshot = ProxySnapshot("db", "db", OURS.trust_domain, "dc1", leaf, roots, at, at, True, sites=SITES)
     own = Inbound("db", {"protocol": "http"}, INTENTIONS, {}, SITES, ("p", "q"))
-    compiled = Compiler().compile(snapshot, Traffic("connect-proxy", own, flow_log=str(flow_log)))
+    compiled = Compiler().compile(snapshot, Traffic("connect-proxy", own, setting=Setting(flow_log=str(flow_log))))
     assert compiled.problems == []
     made = {
         kind: {name: body for (its, name), body in compiled.resources.items() if its == kind}

@@ -17,7 +17,7 @@ from rostra.agent.xds.bootstrap import Start, bootstrap
 from rostra.agent.xds.program import find_envoy
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, EXTENSIONS, LISTENERS, ROUTES, SECRETS, Compiled
-from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Traffic
+from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Setting, Traffic
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot
 from rostra.mesh import gateways, proxy_config
 from rostra.mesh.chain import Options, compile_chain, protocol_of
@@ -52,7 +52,8 @@ def compiled_for(kind: str, entries: Entries, port: int = 21000, upstream_port: 
     proxy = merged(proxy, entries.get)
     own = _inbound(service, entries)._replace(config=_without_hatches(proxy_config.PROXY, proxy))
     telemetry = policy_of(service, lambda key: entries.get(key, {}))
-    traffic = Traffic(kind, own, binds=(at,), telemetry=telemetry, records="/dev/null", flow_log="/dev/null")
+    setting = Setting(records="/dev/null", flow_log="/dev/null")
+    traffic = Traffic(kind, own, binds=(at,), telemetry=telemetry, setting=setting)
     if kind == SIDECAR:
         upstreams = [_outbound(one, entries) for one in proxy["upstreams"]]
         upstreams[0] = upstreams[0]._replace(bind=Address(host, upstream_port))

@@ -16,7 +16,7 @@ from rostra.agent.registration.proxy_choice import divide, with_tcp_engine
 from rostra.agent.xds import protos
 from rostra.agent.xds.filters.open_connections import Chain, protections_of
 from rostra.agent.xds.resources import Compiler
-from rostra.agent.xds.traffic import Inbound, Traffic
+from rostra.agent.xds.traffic import Inbound, Setting, Traffic
 from rostra.connect_proxy.hot_restart import DRAIN_S
 from rostra.connect_proxy.snapshot import Address, Leaf, NamedPort, ProxySnapshot, Site, port_server_name
 
@@ -179,7 +179,8 @@ def test_deny_changes_no_listener_whose_connections_are_reported(fifo: str, chan
     def resources(action: str) -> dict[tuple[str, str], Any]:
         own = Inbound("db", {}, (HttpIntention("batch", "db", action),), {})
         snapshot = replace(SNAPSHOT, ports=(NamedPort(port_server_name("admin"), 81),))
-        made = Compiler().compile(snapshot, Traffic("connect-proxy", own, flow_log="../flows", connections_log=fifo))
+        setting = Setting(flow_log="../flows", connections_log=fifo)
+        made = Compiler().compile(snapshot, Traffic("connect-proxy", own, setting=setting))
         assert not made.problems
         return made.resources
 

@@ -11,7 +11,7 @@ from rostra.agent.xds import protos
 from rostra.agent.xds.fallback_search import Search
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.shapes import LISTENERS, SECRETS
-from rostra.agent.xds.traffic import Inbound, Traffic
+from rostra.agent.xds.traffic import Inbound, Setting, Traffic
 from rostra.mesh.kinds.intentions import intentions_of
 from tests.support.agent.xds import SNAPSHOT
 from tests.support.mesh.extensions import authorization, defaults, script
@@ -125,4 +125,6 @@ def test_rejected_callers_of_an_http_service_stay_because_its_routes_decide():
 
 def test_callers_are_backed_up_by_the_resource_that_has_the_rbac_filter():
     assert callers("a").also_enforcing(CALLERS) == [PUBLIC]
-    assert callers("a", connections_log="log").also_enforcing(CALLERS) == [("extensions", "public_listener")]
+    assert callers("a", setting=Setting(connections_log="log")).also_enforcing(CALLERS) == [
+        ("extensions", "public_listener")
+    ]

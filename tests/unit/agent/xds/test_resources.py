@@ -21,7 +21,7 @@ from rostra.agent.xds.filters import limits
 from rostra.agent.xds.protections import marked, marked_paths
 from rostra.agent.xds.resources import Compiler, dump
 from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, SECRETS, Compiled, Own, header_changes, path_test
-from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Traffic
+from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Setting, Traffic
 from rostra.agent.xds.upstreams import routes
 from rostra.connect_proxy.snapshot import Address, Leaf
 from rostra.mesh import proxy_config
@@ -74,7 +74,9 @@ def test_telemetry_hides_its_sinks_from_envoy_and_sampling_changes_no_listener(k
             "Tracing": {"Enabled": True, "Sampling": percent, "Tags": {"chosen": "chosen"}},
             "AccessLogs": {"Enabled": True, "Type": "file", "Path": "chosen", "TextFormat": "%ENVIRONMENT(chosen)%"},
         }
-        traffic = traffic_of(kind)._replace(telemetry=policy_of("web", lambda key: general), records=records)
+        traffic = traffic_of(kind)._replace(
+            telemetry=policy_of("web", lambda key: general), setting=Setting(records=records)
+        )
         made = Compiler().compile(replace(SNAPSHOT, service=traffic.own.service), traffic)
         assert not made.problems
         return made.resources
@@ -90,7 +92,7 @@ def test_telemetry_hides_its_sinks_from_envoy_and_sampling_changes_no_listener(k
 @pytest.mark.parametrize("kind", ["connect-proxy", "api-gateway", "ingress-gateway", "terminating-gateway"])
 def test_listeners_for_outside_clients_keep_the_limit_on_stream_resets(kind: str) -> None:
     exposed = {"listener_port": 9, "path": "/metrics", "local_path_port": AT.port}
-    traffic = traffic_of(kind)._replace(allows_resets=True, exposed=(exposed,))
+    traffic = traffic_of(kind)._replace(setting=Setting(allows_resets=True), exposed=(exposed,))
     if kind == "terminating-gateway":
         linked = traffic.linked[0]._replace(inbound=Inbound("billing", {"protocol": "grpc"}, (), {}))
         traffic = traffic._replace(linked=(linked,))
@@ -251,7 +253,7 @@ def test_handshake_refuses_a_source_with_a_long_name_in_another_script() -> None
 @pytest.mark.parametrize("kind", ["connect-proxy", "api-gateway", "ingress-gateway", "terminating-gateway"])
 def test_protections_keep_their_marks_through_all_steps_of_the_compiler(kind: str) -> None:
     names = {"transport_socket", "normalize_path", "early_header_mutation_extensions", "issuer", "local_jwks", "uri"}
-    traffic = traffic_of(kind)._replace(connections_log="log", flow_log="flows")
+    traffic = traffic_of(kind)._replace(setting=Setting(connections_log="log", flow_log="flows"))
     made = Compiler().compile(replace(SNAPSHOT, service=traffic.own.service), traffic)
     bodies = {name: body for (its, name), body in made.resources.items() if its != SECRETS}
     expected = marked(bodies, lambda path, value: path[-1] in names and value is not True)

@@ -11,7 +11,7 @@ from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.xds import defaults, protos
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, LISTENERS
-from rostra.agent.xds.traffic import Inbound, Outbound, Traffic
+from rostra.agent.xds.traffic import Inbound, Outbound, Setting, Traffic
 from rostra.agent.xds.upstreams import clusters
 from rostra.connect_proxy.attempts import DEADLINE_S
 from rostra.connect_proxy.snapshot import Address, Endpoint
@@ -38,7 +38,7 @@ def instances(weights):
     )
 
 
-def compile_upstream(kind, priorities, config=None, gateways=(), **traffic):
+def compile_upstream(kind, priorities, config=None, gateways=(), **setting):
     world = World()
     world.put(ImportedGateways("dc2"), *(instance(one.address) for one in gateways))
     chain = compile_chain("web", by_key(entry("service-resolver", "web", **RESOLVERS[kind])).get, HERE).chain
@@ -48,7 +48,8 @@ def compile_upstream(kind, priorities, config=None, gateways=(), **traffic):
     endpoints |= {route.id: (gateways,) for route in node.get("SiteRoutes", ()) if route.via}
     outbound = Outbound(chain, config or {}, endpoints, Address("127.0.0.1", 1))
     own = Inbound("api", {}, (), {})
-    compiled = Compiler().compile(SNAPSHOT, Traffic("connect-proxy", own, (outbound,), has_public=False, **traffic))
+    traffic = Traffic("connect-proxy", own, (outbound,), has_public=False, setting=Setting(**setting))
+    compiled = Compiler().compile(SNAPSHOT, traffic)
     assert compiled.problems == []
     return compiled
 
@@ -185,6 +186,6 @@ def test_attempts_at_other_instances_leave_descriptors_free(kind, count, files):
 def test_envoy_that_resolves_names_itself_may_eject_all_instances_but_one():
     named = (tuple(Endpoint(f"{name}.example.com", 1) for name in "abc"),)
 
-    (cluster,) = bodies(compile_upstream("local", named, is_started_by_hand=True), CLUSTERS)
+    (cluster,) = bodies(compile_upstream("local", named, by_hand=True), CLUSTERS)
 
     assert 100 * 2 / 3 < cluster["outlier_detection"]["max_ejection_percent"] < 100
