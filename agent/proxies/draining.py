@@ -276,8 +276,8 @@ class Drainer:
         """Return whether a proxy listens at `bind`, or has tried to and waits for the address."""
         feed = self._envoys.feed_of(proxy_id)
         compiled = feed.proxies[proxy_id].compiled if feed else None
-        builtin = self._envoys.configs.followed(proxy_id) if self._has_builtin(proxy_id) else None
-        upstreams = builtin.served.snapshot.upstreams if builtin and builtin.served else ()
+        builtin = self._envoys.configs.snapshot_of(proxy_id) if self._has_builtin(proxy_id) else None
+        upstreams = builtin.upstreams if builtin else ()
         binds = {*(compiled.addresses if compiled else ()), *(bind_key(one.bind) for one in upstreams)}
         return bind in binds and self._is_current(proxy_id)
 

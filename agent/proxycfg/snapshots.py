@@ -145,7 +145,7 @@ class Resolved(NamedTuple):
     telemetry: Policy = Policy()
     placement: Placement = {}
     public_handover: str = ""
-    #: Why targets at other sites cannot be reached. See `sites.py`.
+    #: Why listeners of the built-in proxy are closed, or cannot reach other sites. See `sites.py`.
     problems: tuple[Problem, ...] = ()
     settings: ProxySettings | None = None
     tls: Json = {}  # of the `mesh` entry
@@ -156,6 +156,9 @@ class Resolved(NamedTuple):
     protected: tuple[Address, ...] = ()
     #: Why new inbound calls fail as a result, or "".
     public_refusal: str = ""
+
+
+_UNRESOLVED = Resolved({}, [])
 
 
 def _as_planned(resolved: Resolved, plan: ListenerPlan) -> Resolved:
@@ -247,27 +250,14 @@ class FollowedProxy:
         return self._owner.leaves.current(self._destination, token=self.token)
 
     @property
-    def telemetry(self) -> Policy:
-        return self._resolved.telemetry if self._resolved else Policy()
+    def resolved(self) -> Resolved:
+        """The proxy's last complete settings. They are empty until the config entries have arrived."""
+        return self._resolved or _UNRESOLVED
 
     @property
     def stale_hosts(self) -> set[str]:
         """The addresses of the upstreams' instances to which `CloseStaleConnections` applies."""
-        upstreams = self._resolved.upstreams if self._resolved else ()
-        return {one.address for upstream in upstreams for one in upstream.stale}
-
-    @property
-    def public_refusal(self) -> str:
-        return self._resolved.public_refusal if self._resolved else ""
-
-    @property
-    def problems(self) -> tuple[Problem, ...]:
-        """Return why listeners of the built-in proxy are closed, or cannot reach other sites."""
-        return self._resolved.problems if self._resolved else ()
-
-    @property
-    def settings(self) -> ProxySettings | None:
-        return self._resolved.settings if self._resolved else None
+        return {one.address for upstream in self.resolved.upstreams for one in upstream.stale}
 
     def is_of(self, service: LocalService | None) -> bool:
         """Return whether this object is still valid for `service`.
@@ -312,7 +302,7 @@ class FollowedProxy:
                 self._wake()
             elif served is not None and self.served is not None:
                 self.served = self.served._replace(placement=served.placement)
-            config = self._resolved.config if self._resolved else {}
+            config = self.resolved.config
             given = {key: config[key] for key in (PAGE, TAGS) if key in config}
             self._show(usable(PROXY, given) if given else {})
 
@@ -656,20 +646,12 @@ class ProxyConfigs:
     def telemetry_of(self, proxy_id: str) -> tuple[str, Policy]:
         """Return the proxy's service and telemetry policy. Raises KeyError if nobody has requested its snapshot."""
         proxy = self._proxies[proxy_id]
-        return service_of(proxy.row), proxy.telemetry
+        return service_of(proxy.row), proxy.resolved.telemetry
 
-    def leaf_of(self, proxy_id: str) -> Leaf | None:
-        """Return the leaf in the proxy's current snapshot, or None if it has no snapshot."""
+    def snapshot_of(self, proxy_id: str) -> ProxySnapshot | None:
+        """Return the built-in proxy's latest snapshot, or None if it has none."""
         proxy = self._proxies.get(proxy_id)
-        return proxy.served.snapshot.leaf if proxy is not None and proxy.served is not None else None
-
-    def public_of(self, proxy_id: str) -> Address | None:
-        """Return the address of the public listener in the built-in proxy's latest snapshot.
-
-        Return None if the proxy has no snapshot, or does not serve that listener.
-        """
-        proxy = self._proxies.get(proxy_id)
-        return proxy.served.snapshot.public if proxy is not None and proxy.served is not None else None
+        return proxy.served.snapshot if proxy is not None and proxy.served is not None else None
 
     def failed(self, proxy: FollowedProxy, error: RostraError) -> None:
         """Pass `error` to the requests that wait for the proxy, and end its watches. The next request restarts them."""

@@ -60,7 +60,8 @@ def status_of(envoys: Envoys, row: ServiceRow) -> Json:
     name = envoys.name_of(row.id)
     leaf = leaf_of(envoys, row.id)
     view = envoys.view_of(row.id)
-    public = (view.snapshot.public if view else None) or envoys.configs.public_of(row.id)
+    builtin = envoys.configs.snapshot_of(row.id)
+    public = (view.snapshot.public if view else None) or (builtin.public if builtin else None)
     if (gateway := gateway_snapshot(envoys, row.id)) is not None:
         public = next(iter(gateway.listeners), None)
     problem = envoys.configs.revocations.problem_of(row.id)
@@ -146,8 +147,8 @@ def _unapplied(envoys: Envoys, row: ServiceRow) -> Report:
     """Report the settings that a proxy does not apply. Nothing is known of a sidecar that no process serves."""
     feed = envoys.feed_of(row.id)
     followed = feed.proxies[row.id].followed if feed else envoys.configs.followed(row.id)
-    if followed and followed.settings:
-        return followed.settings.report
+    if followed and followed.resolved.settings:
+        return followed.resolved.settings.report
     return Report([], []) if row.kind == SIDECAR else ProxySettings(row, row.proxy or {}).report
 
 
@@ -179,7 +180,8 @@ def leaf_of(envoys: Envoys, proxy_id: str) -> Leaf | None:
     view = envoys.view_of(proxy_id)
     if view and view.traffic.mesh_gateway:
         return None
-    return view.snapshot.leaf if view else envoys.configs.leaf_of(proxy_id)
+    snapshot = view.snapshot if view else envoys.configs.snapshot_of(proxy_id)
+    return snapshot.leaf if snapshot else None
 
 
 def certificate_ends(envoys: Envoys, proxy_id: str) -> Iterator[tuple[str, float]]:
@@ -283,7 +285,7 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[Problem]:
             advice = ", and the agent still waits for the settings of its proxies"
         yield Problem(f"no Envoy has connected for this gateway{advice}")
     if followed := envoys.configs.followed(proxy_id):
-        yield from followed.problems
+        yield from followed.resolved.problems
     if stalled := envoys.move_problem(proxy_id):
         yield Problem(stalled)
     if proxy_id in envoys.page_problems:

@@ -77,11 +77,12 @@ def _awaiting_envoy(envoys: Envoys) -> set[str]:
 
 def _of_builtin(envoys: Envoys, proxy_id: str) -> _Refusal | None:
     followed = envoys.configs.followed(proxy_id)
-    if followed is None or not followed.public_refusal or proxy_id in envoys.feeds.values():
+    cause = followed.resolved.public_refusal if followed else ""
+    if not cause or proxy_id in envoys.feeds.values():
         return None
     if envoys.lack:
-        return _Refusal(f"{followed.public_refusal}. {envoys.lack}")
-    return _Refusal(followed.public_refusal, STARTING_POLLS_MIN if envoys.needs_envoy(proxy_id) else POLLS_MIN)
+        return _Refusal(f"{cause}. {envoys.lack}")
+    return _Refusal(cause, STARTING_POLLS_MIN if envoys.needs_envoy(proxy_id) else POLLS_MIN)
 
 
 async def _of_envoy(envoys: Envoys, proxy_id: str) -> _Refusal | None:

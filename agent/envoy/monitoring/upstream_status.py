@@ -13,15 +13,14 @@ def upstreams_status(envoys: Envoys, row: ServiceRow) -> list[Json] | None:
     """Describe a proxy's upstreams. Return None while one of its processes lacks the current configuration."""
     feed = envoys.feed_of(row.id)
     view = envoys.view_of(row.id) if feed and feed.is_current(row.id) else None
-    builtin = envoys.configs.followed(row.id)
-    served = builtin.served if builtin else None
+    served = envoys.configs.snapshot_of(row.id)
     lacks_envoy = envoys.needs_envoy(row.id) and not envoys.lack and not view
     lacks_builtin = envoys.runs_builtin(row.id) and not served
     if lacks_envoy or lacks_builtin or not (view or served) or envoys.configs.revocations.problem_of(row.id):
         return None
     # By listener, or by name if there is none: the protocol and the number of endpoints.
     configured: dict[Address | str, tuple[str, int]] = {}
-    for relayed in served.snapshot.upstreams if served else ():
+    for relayed in served.upstreams if served else ():
         count = sum(len(priority.endpoints) for priority in relayed.priorities) or len(relayed.endpoints)
         configured[relayed.bind] = "tcp", count
     for outbound in view.traffic.outbound if view else ():
