@@ -7,16 +7,13 @@ listeners Envoy serves, and `supervisor.py` runs the processes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.config import Config
 from rostra.agent.definitions.proxy_kinds import BUILTIN
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.proxies.supervisor import ProxiesUnit, ProxyProcesses, Wanted
-from rostra.agent.registration.local import LocalAgent
-from rostra.agent.registration.proxy_choice import wants_supervision
 from rostra.mesh.gateways import MESH
 
 
@@ -27,23 +24,18 @@ class Sidecars:
     `http_addr` is the URL at which the proxies reach the agent.
     """
 
-    local: LocalAgent
+    envoys: Envoys
     processes: ProxyProcesses | ProxiesUnit
     http_addr: str
     log_level: str = ""
-    tokens: Tokens = field(default_factory=Tokens)
     is_shared: bool = False
-    envoys: Envoys | None = None
     _builtin: dict[str, str] = field(default_factory=dict)  # the token of each built-in sidecar to run, by ID
     _gateways: dict[str, str] = field(default_factory=dict)  # the same for mesh gateways
-    _remover: Callable[[], None] | None = None
 
     def start(self) -> None:
         """Start the proxies. Call this once the HTTP API is up, because a proxy requests its snapshot at once."""
-        self._remover = self.local.on_change(self._local_changed)
-        self.tokens.on_change.append(self._compare)
-        if self.envoys is not None:
-            self.envoys.on_change.append(self._envoys_changed)
+        self.envoys.configs.tokens.on_change.append(self._compare)
+        self.envoys.on_change.append(self._envoys_changed)
         self._compare()
 
     def follow(self, config: Config) -> None:
@@ -52,19 +44,12 @@ class Sidecars:
         self._compare()
 
     async def stop(self) -> None:
-        if self._remover is not None:
-            self._remover()
-            self.tokens.on_change.remove(self._compare)
-            if self.envoys is not None:
-                self.envoys.on_change.remove(self._envoys_changed)
+        self.envoys.configs.tokens.on_change.remove(self._compare)
+        self.envoys.on_change.remove(self._envoys_changed)
         await self.processes.stop()
 
-    def _local_changed(self) -> None:
-        if self.envoys is None and self.local.last_change.proxies:  # `envoys` reports the changes that matter
-            self._compare(self.local.last_change.proxies)
-
     def _envoys_changed(self) -> None:
-        self._compare(self.envoys.last_changed if self.envoys else None)
+        self._compare(self.envoys.last_changed)
 
     def _compare(self, proxy_ids: Collection[str] | None = None) -> None:
         """Recompute which of `proxy_ids` need a built-in proxy, and pass all required processes to the supervisor.
@@ -72,24 +57,23 @@ class Sidecars:
         If `proxy_ids` is None, every proxy is checked.
         """
         envoys = self.envoys
-        if envoys is not None and not envoys.is_decided:
+        if not envoys.is_decided:
             return
-        for proxy_id in (
-            [*self._builtin, *self._gateways, *self.local.with_draining] if proxy_ids is None else proxy_ids
-        ):
-            service = self.local.with_draining.get(proxy_id)
+        services = envoys.local.with_draining
+        for proxy_id in [*self._builtin, *self._gateways, *services] if proxy_ids is None else proxy_ids:
+            service = services.get(proxy_id)
             can_run = service is not None and service.row.kind in BUILTIN
-            if service and can_run and (envoys.runs_builtin(proxy_id) if envoys else wants_supervision(service)):
+            if service and can_run and envoys.runs_builtin(proxy_id):
                 is_gateway = service.row.kind == MESH
                 group, other = (self._gateways, self._builtin) if is_gateway else (self._builtin, self._gateways)
-                group[proxy_id] = self.tokens.of_service(service.token, from_file=bool(service.from_file))
+                group[proxy_id] = envoys.configs.token_of(service)
                 other.pop(proxy_id, None)
             else:
                 self._builtin.pop(proxy_id, None)
                 self._gateways.pop(proxy_id, None)
-        of_envoy = envoys.processes() if envoys else {}
+        of_envoy = envoys.processes()
         sidecars = dict(self._builtin)
         gateways = dict(self._gateways)
-        handovers = dict(envoys.handovers) if envoys else {}
+        handovers = dict(envoys.handovers)
         wanted = Wanted(self.http_addr, self.log_level, sidecars, self.is_shared, of_envoy, gateways, handovers)
         self.processes.follow(wanted)

@@ -58,7 +58,7 @@ async def serve_mesh(
     _start_tasks(lifetime.tasks, agent)
     processes = find_processes(data_dir(config))
     is_shared = bool(config.proxy_shared)
-    sidecars = Sidecars(agent.local, processes, own_url, config.log_level, agent.tokens, is_shared, envoys)
+    sidecars = Sidecars(envoys, processes, own_url, config.log_level, is_shared)
     sidecars.start()
     lifetime.stop_steps.append(("sidecars", sidecars.stop))
     reload.parts += [sidecars.follow, lambda config: envoys.changed()]

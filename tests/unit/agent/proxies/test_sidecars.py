@@ -6,9 +6,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from rostra.agent.cluster.caching.cache import Results
+from rostra.agent.envoy.instances import Envoys
 from rostra.agent.proxies.sidecars import Sidecars
 from rostra.agent.proxies.supervisor import ProxyProcesses
+from rostra.agent.proxycfg.leaf import Leaves
+from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.local import LocalAgent
+from tests.support.store_servers import StoreServers
 from tests.support.waiting import eventually
 
 # A proxy that notes how it was started and lives as long as its lifeline; `stubborn` ignores SIGTERM.
@@ -29,9 +34,14 @@ class World:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.local = LocalAgent(node="n", port_is_busy=lambda address, port: False)
+        servers = StoreServers()
+        self.results = Results(servers)
+        leaves = Leaves(servers, self.results, datacenter="dc1")
+        self.configs = ProxyConfigs(self.local, leaves, self.results, datacenter="dc1", bind_address="127.0.0.1")
+        self.envoys = Envoys(self.local, self.configs)
         command = (sys.executable, "-I", "-S", "-c", PROXY, str(directory))
         self.processes = ProxyProcesses(command, first_delay_s=0.02, most_delay_s=0.05)
-        self.sidecars = Sidecars(self.local, self.processes, "http://127.0.0.1:8500")
+        self.sidecars = Sidecars(self.envoys, self.processes, "http://127.0.0.1:8500")
 
     def pids(self) -> dict[str, int]:
         children = {name: getattr(one.serving, "child", None) for name, one in self.processes._builtin.items()}
@@ -50,12 +60,15 @@ class World:
 async def world(directory: Path) -> AsyncIterator[World]:
     w = World(directory)
     await w.local.start()
+    await w.configs.start()
+    w.envoys.start()
     w.sidecars.start()
     try:
         yield w
     finally:
-        await w.sidecars.stop()
-        await w.local.stop()
+        for part in (w.sidecars, w.envoys, w.configs, w.local):
+            await part.stop()
+        await w.results.close()
 
 
 def alive(pid: int) -> bool:

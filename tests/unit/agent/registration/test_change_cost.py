@@ -80,7 +80,7 @@ class Host:
         self.leaves = Leaves(self.servers, results, datacenter="dc1")
         self.configs = ProxyConfigs(local, self.leaves, results, datacenter="dc1", bind_address="127.0.0.1")
         self.envoys = Envoys(local, self.configs)
-        self.sidecars = Sidecars(local, NoProcesses(), "http://127.0.0.1:8500", envoys=self.envoys)
+        self.sidecars = Sidecars(self.envoys, NoProcesses(), "http://127.0.0.1:8500")
 
     async def settle(self):
         await self.sync.settled(within_s=60)
