@@ -37,7 +37,8 @@ def closing(kind: str, rejected: Json, previous: Json) -> Iterator[Json]:
         chains = rejected.get("filter_chains", ())
         yield rejected | {"filter_chains": [_kept_or_closed(one, previous, one) for one in chains]}
         # Envoy may reject the selector of a new chain, or a setting of the listener. The next version has neither.
-        has_same_settings = _protections(_without_chains(previous)) == _protections(_without_chains(rejected))
+        old_settings, new_settings = (without(listener, "filter_chains") for listener in (previous, rejected))
+        has_same_settings = _protections(old_settings) == _protections(new_settings)
         if has_same_settings and all(one.get("filters") or _counterpart(one, previous) for one in chains):
             kept = previous.get("filter_chains", ())
             wanted = [_counterpart(one, rejected) for one in kept]
@@ -74,6 +75,10 @@ def only(body: Json, *names: str) -> Json:
     return {name: value for name, value in body.items() if name in names}
 
 
+def without(body: Json, *names: str) -> Json:
+    return {name: value for name, value in body.items() if name not in names}
+
+
 def _accepting_common_callers(previous: Json, rejected: Json) -> Json:
     """Return a validation context that accepts only the callers that both versions list."""
     before = previous.get("validation_context", {}).get(ACCEPTED, ())
@@ -99,10 +104,6 @@ def _selector(chain: Json) -> Json:
 
 def _protections(body: Json) -> str:
     return json.dumps([*_fields(body)], sort_keys=True)  # a stored version has lists in place of tuples
-
-
-def _without_chains(listener: Json) -> Json:
-    return {name: value for name, value in listener.items() if name != "filter_chains"}
 
 
 def _fields(value: object, also: Container[str] = ()) -> Iterator[tuple[str, object]]:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from rostra.agent.xds.authorization.rules import ALL, FILTER, deny_policies, negated
-from rostra.agent.xds.fallbacks import REASON, closed, only, suffices
+from rostra.agent.xds.fallbacks import REASON, closed, only, suffices, without
 from rostra.agent.xds.shapes import (
     CLUSTERS,
     EXTENSIONS,
@@ -60,7 +60,7 @@ def probe(key: Key, parts: Iterable[Json] = ()) -> Json | None:
         hosts = []
         for part in parts:
             hosts += part.get("virtual_hosts", ())
-            found |= _without(part, "virtual_hosts")
+            found |= without(part, "virtual_hosts")
         named = [routes.host("part", (), [f"{i}.{_PROBE}"]) | host for i, host in enumerate(hosts)]
         return found | {"virtual_hosts": [*named, routes.host("end", (), [_PROBE, _PROBE])]}
     if has_parts(key):
@@ -93,8 +93,8 @@ class Repair:
         self.body = self._table(body, previous) if kind == ROUTES else self._jwt_filter(body, previous)
 
     def _table(self, table: Json, previous: Json) -> Json:
-        wanted = self._with_valid_policies(_without(table, "name", "virtual_hosts"))
-        settings = self._settings("the listener", self._judge(wanted), wanted, _without(previous, "virtual_hosts"))
+        wanted = self._with_valid_policies(without(table, "name", "virtual_hosts"))
+        settings = self._settings("the listener", self._judge(wanted), wanted, without(previous, "virtual_hosts"))
         if settings is None:
             return closed(ROUTES, table)
         by_domain = {host["domains"][0]: host for host in previous.get("virtual_hosts", ())}
@@ -107,9 +107,9 @@ class Repair:
         return settings | only(table, "name") | {"virtual_hosts": repaired}
 
     def _host(self, index: int, host: Json, previous: Json) -> Json:
-        wanted = self._with_valid_policies(_without(host, "name", "domains", "routes"))
+        wanted = self._with_valid_policies(without(host, "name", "domains", "routes"))
         reason = self._judge({"virtual_hosts": [wanted]})
-        settings = self._settings(host["name"], reason, wanted, _without(previous, "routes"))
+        settings = self._settings(host["name"], reason, wanted, without(previous, "routes"))
         if settings is None:
             return only(host, "name", "domains") | {"routes": [routes.refusal(_EVERY_PATH, 503, REASON)]}
         by_match = {_text(route["match"]): route for route in reversed(previous.get("routes", ()))}
@@ -155,7 +155,7 @@ class Repair:
 
     def _wider_match(self, match: Json) -> Json:
         """Return a match without the conditions that Envoy rejects. Of a path's expression, the beginning remains."""
-        wider = _without(match, "headers", "query_parameters")
+        wider = without(match, "headers", "query_parameters")
         if self._judge_match(wider):
             prefix = literal_prefix(wider.get("safe_regex", {}).get("regex", ""))
             wider = only(match, "filter_state") | {"prefix": prefix or "/", "case_sensitive": False}
@@ -216,7 +216,7 @@ class Repair:
         self.rejected.append(RejectedPart(provider_label(name), reason, "its tokens are refused", True))
         # The replacement must still clear the payload header, which a client could forge.
         keys = {"local_jwks": {"inline_string": _NOBODYS_KEYS}}
-        choices = _without(provider, "remote_jwks") | keys, only(provider, "forward_payload_header") | keys
+        choices = without(provider, "remote_jwks") | keys, only(provider, "forward_payload_header") | keys
         return next((one for one in choices if not self._judge({name: one})), keys)
 
     def _judge_route(self, route: Json) -> str:
@@ -232,7 +232,3 @@ class Repair:
 
 def _text(value: Json) -> str:
     return json.dumps(value, sort_keys=True)
-
-
-def _without(body: Json, *names: str) -> Json:
-    return {name: value for name, value in body.items() if name not in names}

@@ -390,6 +390,18 @@ def status_is(status: int, way: str = "EQ") -> Json:
     return {"status_code_filter": {"comparison": {"op": way, "value": {"default_value": status, "runtime_key": "-"}}}}
 
 
+def holds(expression: str) -> Json:
+    """Return an access log filter for a CEL expression."""
+    cel = typed("access_loggers.filters.cel.v3.ExpressionFilter", expression=expression)
+    return {"extension_filter": {"name": "cel", "typed_config": cel}}
+
+
+def has_metadata(namespace: str, key: str, value: Json) -> Json:
+    """Return an access log filter for a value in the dynamic metadata."""
+    matcher = {"filter": namespace, "path": [{"key": key}], "value": value}
+    return {"metadata_filter": {"matcher": matcher, "match_if_key_not_found": False}}
+
+
 def http_proxy(
     stat: str,
     routes: str,

@@ -14,7 +14,7 @@ from urllib.parse import quote
 from rostra.agent.xds.authorization import jwt_rules
 from rostra.agent.xds.authorization.rules import ALL, FILTER, RULE, all_of, any_of, deny_policies, metadata, negated
 from rostra.agent.xds.protections import protective
-from rostra.agent.xds.shapes import extension, header, local_reply, typed
+from rostra.agent.xds.shapes import extension, has_metadata, header, local_reply, typed
 from rostra.mesh.fields import Json
 
 _NAME = "rostra.jwt_reasons"
@@ -104,8 +104,7 @@ def may_need_other_keys() -> Json:
 
 
 def _begins_with(prefix: str) -> Json:
-    matcher = {"filter": FILTER, "path": [{"key": _PREFIX + RULE}], "value": {"string_match": {"prefix": prefix}}}
-    return {"metadata_filter": {"matcher": matcher, "match_if_key_not_found": False}}
+    return has_metadata(FILTER, _PREFIX + RULE, {"string_match": {"prefix": prefix}})
 
 
 def _of_requests(demands: list[Demand]) -> Iterator[tuple[str, Json]]:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from rostra.agent.xds import defaults, shapes, spellings
+from rostra.agent.xds import defaults, shapes, spellings, tls
 from rostra.agent.xds.authorization import rbac
 from rostra.agent.xds.chain_matchers import selecting
 from rostra.agent.xds.filters import application_probe
@@ -25,7 +25,6 @@ from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import MILLISECOND
 
 _ORIGINAL = [extension("filters.listener.original_dst.v3.OriginalDst")]
-_TLS_INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
 _PLAIN = {"transport_protocol": "raw_buffer"}
 
 
@@ -83,7 +82,7 @@ def add_public(
     refusals = {name: application_probe.refusal(compiled.own, to, own.protocol) for name, to in applications.items()}
     chains, more["filter_chain_matcher"] = selecting(chains, refusals, needs_name="require_sni" in config)
     reads_hello = ports or "require_sni" in config or own.protocol != "tcp"
-    inspectors = [*(_ORIGINAL if is_redirected else ()), *(_TLS_INSPECTOR if reads_hello else ())]
+    inspectors = [*(_ORIGINAL if is_redirected else ()), *(tls.INSPECTOR if reads_hello else ())]
     if reads_hello and is_redirected and local.port not in (0, at.port):  # a plaintext server may speak first
         inspectors[-1] = inspectors[-1] | {"filter_disabled": _port_is(local.port)}
     name = compiled.listener("public_listener", at, chains, [at], listener_filters=inspectors, **more)
@@ -257,7 +256,7 @@ def _destination_inspectors(dialed: Mapping[Address, Outbound], first: list[Json
     added = []
     for is_http, name in ((False, "tls_inspector.v3.TlsInspector"), (True, "http_inspector.v3.HttpInspector")):
         ports = sorted({at.port for at, one in dialed.items() if one.is_http == is_http and not is_address(at.host)})
-        if rules := [{"destination_port_range": {"start": port, "end": port + 1}} for port in ports]:
+        if rules := [_port_is(port) for port in ports]:
             enabled = {"or_match": {"rules": rules}} if len(rules) > 1 else rules[0]
             added.append(extension(f"filters.listener.{name}") | {"filter_disabled": {"not_match": enabled}})
     # A client that waits for the server to speak sends nothing to inspect.

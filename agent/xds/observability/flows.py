@@ -21,7 +21,7 @@ from rostra.acl.intention import qualified
 from rostra.agent.xds import proxy_protocol
 from rostra.agent.xds.authorization import jwt_reasons, jwt_rules
 from rostra.agent.xds.authorization.rules import FILTER, RULE
-from rostra.agent.xds.shapes import Own, some, typed
+from rostra.agent.xds.shapes import Own, holds, some, typed
 from rostra.mesh.fields import Json
 from rostra.mesh.paths import CHARS_MAX
 
@@ -34,12 +34,10 @@ _CALLEE = "%UPSTREAM_PEER_URI_SAN%"
 _TARGET = "%CLUSTER_METADATA(rostra:target)%"
 _RULE = f"%DYNAMIC_METADATA({FILTER}:{RULE})%"
 #: `tcp_proxy` also logs a connection whose certificate was refused, which would count as allowed under that identity.
-_IS_VERIFIED = typed(
-    "access_loggers.filters.cel.v3.ExpressionFilter",
-    expression="!has(connection.transport_failure_reason)"
-    " || !connection.transport_failure_reason.contains('CERTIFICATE_VERIFY_FAILED')",
+_AFTER_HANDSHAKE = holds(
+    "!has(connection.transport_failure_reason)"
+    " || !connection.transport_failure_reason.contains('CERTIFICATE_VERIFY_FAILED')"
 )
-_AFTER_HANDSHAKE = {"extension_filter": {"name": "cel", "typed_config": _IS_VERIFIED}}
 
 
 def of_target(own: Own, target: Json, site: str = "") -> Json:
@@ -109,9 +107,8 @@ def of_handshakes(own: Own, into: str = "", *, has_sites: bool) -> Json:
 def of_proxy_headers(own: Own) -> Json:
     """Return a gateway listener's access log settings for the connections that `xds/proxy_protocol.py` refuses."""
     settings = _log(own, "-", "0\t1\t0\t0", "proxy-header", _name(own.service), _TO, "-", "-", "", "")
-    is_refused = typed("access_loggers.filters.cel.v3.ExpressionFilter", expression=proxy_protocol.IS_REFUSED)
     for logger in settings.get("access_log", ()):
-        logger["filter"] = {"extension_filter": {"name": "cel", "typed_config": is_refused}}
+        logger["filter"] = holds(proxy_protocol.IS_REFUSED)
     return settings
 
 

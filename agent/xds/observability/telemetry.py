@@ -79,8 +79,8 @@ def _listener(own: Own, body: Json) -> Json:
             if own.setting.keeps_earlier_listeners:
                 tests.append(has_claimed)
             else:
-                loggers.append(_logger(own, "log", direction, _holds(has_claimed), is_unlisted=True))
-        loggers.append(_logger(own, "log", direction, _any(_flagged("NR"), _holds(" || ".join(tests)))))
+                loggers.append(_logger(own, "log", direction, shapes.holds(has_claimed), is_unlisted=True))
+        loggers.append(_logger(own, "log", direction, _any(_flagged("NR"), shapes.holds(" || ".join(tests)))))
         body = body | {"access_log": [*body.get("access_log", ()), *loggers]}
     return body | {"filter_chains": chains}
 
@@ -99,7 +99,7 @@ def _filter(own: Own, one: Json, direction: str, is_unlisted: bool) -> Json:
     is_grpc = all(stats in config.get("http_filters", ()) for stats in shapes.grpc_stats("grpc"))
     if is_http and tracing and own.records and direction and "tracing" not in config:
         config["http_filters"] = [_script(), *config["http_filters"]]
-        sampled = _has("rostra.tracing", "span", {"string_match": {"suffix": "-1"}})
+        sampled = shapes.has_metadata("rostra.tracing", "span", {"string_match": {"suffix": "-1"}})
         kept = _any(sampled, _failed(is_http), _lasts(tracing["Slow"]))
         loggers.append(_logger(own, "span", direction, kept, is_http, is_grpc, is_unlisted))
     if logs:
@@ -165,14 +165,9 @@ def _failed(is_http: bool) -> Json:
     return _any(
         shapes.status_is(500, "GE"),
         shapes.status_is(0),
-        _has(FILTER, RULE, {"present_match": True}),
+        shapes.has_metadata(FILTER, RULE, {"present_match": True}),
         _all(is_grpc, {"grpc_status_filter": {"statuses": [*GRPC_FAILURES]}}),
     )
-
-
-def _holds(expression: str) -> Json:
-    cel = typed("access_loggers.filters.cel.v3.ExpressionFilter", expression=expression)
-    return {"extension_filter": {"name": "cel", "typed_config": cel}}
 
 
 def _flagged(*flags: str) -> Json:
@@ -182,11 +177,6 @@ def _flagged(*flags: str) -> Json:
 def _lasts(ns: int) -> Json:
     least = {"default_value": min(ns // MILLISECOND, 2**32 - 1), "runtime_key": "-"}
     return some(duration_filter=ns and {"comparison": {"op": "GE", "value": least}})
-
-
-def _has(namespace: str, key: str, value: Json) -> Json:
-    matcher = {"filter": namespace, "path": [{"key": key}], "value": value}
-    return {"metadata_filter": {"matcher": matcher, "match_if_key_not_found": False}}
 
 
 def _any(*conditions: Json, way: str = "or_filter") -> Json:
