@@ -17,6 +17,7 @@ import os
 import ssl
 from collections.abc import Iterable, Mapping, MutableMapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -412,13 +413,6 @@ def _seconds(text: str) -> float:
         if zone != "GMT":
             return 0.0
         hours, minutes, seconds = (int(part) for part in clock.split(":"))
-        return _days(int(year), _MONTHS.index(month) + 1, int(day)) * 86400.0 + hours * 3600 + minutes * 60 + seconds
+        return datetime(int(year), _MONTHS.index(month) + 1, int(day), hours, minutes, seconds, tzinfo=UTC).timestamp()
     except ValueError:
         return 0.0
-
-
-def _days(year: int, month: int, day: int) -> int:
-    """Return the days since 1970-01-01. The formula starts years in March, so that leap days come last."""
-    year -= month <= 2
-    in_year = (153 * ((month + 9) % 12) + 2) // 5 + day - 1
-    return year * 365 + year // 4 - year // 100 + year // 400 + in_year - 719468

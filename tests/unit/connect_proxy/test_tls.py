@@ -8,7 +8,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from rostra.connect_proxy.tls import TlsChannel, TlsContexts, TlsError, _days, _seconds
+from rostra.connect_proxy.tls import TlsChannel, TlsContexts, TlsError, _seconds
 from tests.support.mesh_certs import MeshCA, service_uri
 
 CA = MeshCA()
@@ -164,7 +164,7 @@ def test_openssls_dates_are_read():
     assert _seconds("Feb 29 00:00:00 2028 GMT") == 1835395200
     assert _seconds("Jan  1 00:00:00 1970 GMT") == 0
     assert _seconds("nonsense") == 0
-    assert _days(2000, 3, 1) == 11017
+    assert _seconds("Mar  1 00:00:00 2000 GMT") == 11017 * 86400
 
 
 @pytest.mark.skipif(ssl.OPENSSL_VERSION_INFO >= (3, 5), reason="it offers what OpenSSL does")
