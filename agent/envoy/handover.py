@@ -55,7 +55,6 @@ class Handover:
         self._resumed_at = -math.inf
         self._builtin_idle_at = math.inf
         self._woken = asyncio.Event()
-        self._is_running = False
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -120,26 +119,23 @@ class Handover:
 
     def _wake(self) -> None:
         self._woken.set()
-        if not (self._is_done or self._is_running or self._host.tasks.stopped):
-            self._is_running = True
+        is_running = self._task is not None and not self._task.done()
+        if not (self._is_done or is_running or self._host.tasks.stopped):
             self._task = self._host.tasks.start(f"hand over the listeners of {self._id}", self._run())
 
     async def _run(self) -> None:
-        try:
-            while not self._is_done:
-                self._woken.clear()
-                moves = {}
-                look = _Observation(self._host, self._id, self.move)
-                for key, step in list(self.placement.items()):
-                    if key in self._wanted and (after := await self._next(key, step, look)) is not step:
-                        moves[key] = step, after
-                self._move({key: after for key, (step, after) in moves.items() if self.placement.get(key) is step})
-                sharing = (key for key, step in self.placement.items() if step in (Step.BUILTIN_JOINS, Step.RELEASED))
-                if await self.move.advance(may_start=all(map(self._is_late, sharing))):
-                    self._changed()
-                await wait_at_most(LOOK_S if moves else self._pause_s(), self._woken.wait())
-        finally:
-            self._is_running = False
+        while not self._is_done:
+            self._woken.clear()
+            moves = {}
+            look = _Observation(self._host, self._id, self.move)
+            for key, step in list(self.placement.items()):
+                if key in self._wanted and (after := await self._next(key, step, look)) is not step:
+                    moves[key] = step, after
+            self._move({key: after for key, (step, after) in moves.items() if self.placement.get(key) is step})
+            sharing = (key for key, step in self.placement.items() if step in (Step.BUILTIN_JOINS, Step.RELEASED))
+            if await self.move.advance(may_start=all(map(self._is_late, sharing))):
+                self._changed()
+            await wait_at_most(LOOK_S if moves else self._pause_s(), self._woken.wait())
 
     def _pause_s(self) -> float:
         if self.move.is_switching:

@@ -125,9 +125,6 @@ class Move:
         if feed and feed.has_other_version(self._id) and not _awaits_script(feed.all_proxies[self._id]):
             self.problem = "the move to another Envoy waits until you correct what Envoy has rejected"
             return False
-        return self._has_room()
-
-    def _has_room(self) -> bool:
         emptied = self.draining.keys() - self._host.serving_names - {self.wanted}
         pids = [pid for name in self.draining if name in emptied for pid in self._pids(name)]
         self.problem = ""
