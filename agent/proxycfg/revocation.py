@@ -2,16 +2,23 @@
 
 Two ACL tokens are needed for intentions to reach a proxy. The agent watches the intentions with the token of the
 proxy's registration, and the proxy's process presents its own token to the agent. If either token is refused, a later
-deny intention could not reach the proxy, so the proxy is closed. `closed_snapshot.py` closes a built-in proxy;
-`envoy/stream.py` and `envoy/ads.py` close an Envoy. A broken watch of the token or the intentions has the same effect.
+deny intention could not reach the proxy, so the proxy is closed. A broken watch of the token or the intentions has the
+same effect, as does the end of a drain. `envoy/stream.py` and `envoy/ads.py` close an Envoy.
+
+For a built-in proxy, a 403 response is not enough: it only rereads its token file and keeps its current configuration
+snapshot. So the agent first responds with 403, in case the file has a new token. Then it sends the "closed snapshot",
+which has no listeners and denies every source; proxies of earlier releases obey it too. After that, the proxy gets 403
+until its token is accepted again.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple
 
 from rostra.agent.cluster.access.token_watches import TokenState, TokenWatches
@@ -21,11 +28,20 @@ from rostra.agent.definitions.proxy_kinds import PROXIES
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import service_of, wants_supervision
 from rostra.agent.registration.registered import LocalService
+from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot
 from rostra.mesh.gateways import TERMINATING
 from rostra.runtime.observability import log as _log
+from rostra.runtime.tls.enrolment_ca import expired_certificate
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.mesh.intention import IntentionsFor
 from rostra.server.state.mesh.peer_intention import PeerIntentions
+
+CLOSED_HASH = "closed"
+#: Time for a process to find a new token. The unit and the shared process each poll a file four times a second.
+GRACE_S = 1.0
+#: Limits on the processes in their grace period. Any further process is closed without a grace period.
+REFUSED_MAX = 1024
+REFUSED_KEPT_S = 60.0
 
 log = _log.get("agent.revocation")
 
@@ -67,6 +83,7 @@ class Revocations:
     _process_problems: dict[str, TokenProblem] = field(default_factory=dict)
     _problem_of_all: TokenProblem | None = None
     _broken: dict[Live[object], tuple[str, str]] = field(default_factory=dict)  # watch -> its service and token
+    _refused_at: dict[bytes, float] = field(default_factory=dict)  # processes in their grace period, oldest first
 
     def watch_broke(self, watch: Live[object], query: Query[object], token: str) -> None:
         """Close the proxies that get their intentions from this watch, until it has a result again."""
@@ -166,6 +183,28 @@ class Revocations:
             return not (state.can.default_allow or any(writes))
         return self.refused(proxy_id, token, state) or proxy_id in self.closed
 
+    async def is_closing_due(self, proxy_id: str, token: str, known_hash: str) -> bool:
+        """Return whether it is time to close the listeners of a proxy process whose `token` was refused.
+
+        `known_hash` is the hash of the snapshot that the process uses now. A built-in proxy first has a grace period
+        in which to find a new token.
+        """
+        is_serving = known_hash not in ("", CLOSED_HASH)
+        if not is_serving and self.problem_of(proxy_id):
+            return False  # otherwise the servers are asked anyway, so that `rostra proxy status` can name the token
+        if not await self.must_close(proxy_id, token) or not is_serving:
+            return False
+        if self.is_closed_with(proxy_id, token) or proxy_id in self.local.drains.ended:
+            return True  # no other token of the process would help
+        now = time.monotonic()
+        refused_at = self._refused_at
+        while refused_at and now - refused_at[oldest := next(iter(refused_at))] > REFUSED_KEPT_S:
+            del refused_at[oldest]
+        key = hashlib.sha256(repr((proxy_id, token, known_hash)).encode()).digest()
+        if key not in refused_at and len(refused_at) >= REFUSED_MAX:
+            return True
+        return now - refused_at.setdefault(key, now) >= GRACE_S
+
     def refused(self, proxy_id: str, token: str, state: TokenState) -> bool:
         """Return whether `token` lacks the permission to act as this proxy's service.
 
@@ -220,3 +259,18 @@ class Revocations:
     def _tell(self) -> None:
         for tell in self.on_change:
             tell()
+
+
+@cache
+def closed_snapshot(has_drained: bool = False) -> bytes:
+    """Return the JSON of the snapshot that has no listeners and denies every source. It is the same for every proxy.
+
+    It contains no cluster data. Its certificate is a self-signed placeholder, because a proxy rejects a snapshot
+    without a certificate.
+    """
+    cert_pem, key_pem = expired_certificate("closed proxy")
+    leaf = Leaf(cert_pem, key_pem)
+    cause = "it was deregistered" if has_drained else ""
+    return ProxySnapshot(
+        "-", "-", "closed.invalid", "", leaf, (cert_pem,), is_closed=True, denial_cause=cause
+    ).to_json()

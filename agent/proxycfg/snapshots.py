@@ -25,7 +25,6 @@ from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.definition import listener_address
 from rostra.agent.definitions.proxy_kinds import SIDECAR, TAKES_HATCHES, protective_extension, uses_envoy
 from rostra.agent.definitions.proxy_support import ProxySettings
-from rostra.agent.proxycfg.closed_snapshot import Closer
 from rostra.agent.proxycfg.host_denies import HostDenies
 from rostra.agent.proxycfg.leaf import Leaf as OwnLeaf
 from rostra.agent.proxycfg.leaf import Leaves
@@ -507,7 +506,6 @@ class ProxyConfigs:
 
     def __post_init__(self) -> None:
         self.revocations = Revocations(self.local, self.tokens, self.leaves.watches)
-        self.closer = Closer(self.revocations)
         self.gateways = BuiltinGateways(self)
         self.host_denies = HostDenies(self.host_changed)
 

@@ -21,7 +21,7 @@ from rostra.agent.http.admission.permissions import holds_key_of_proxy, holds_ke
 from rostra.agent.http.parameters import decode_body, parameters, read_body
 from rostra.agent.http.reading.read_options import blocking_wait_s, seen_index
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.proxycfg.closed_snapshot import CLOSED_HASH, closed_snapshot
+from rostra.agent.proxycfg.revocation import CLOSED_HASH, closed_snapshot
 from rostra.agent.views.api_json import rfc3339
 from rostra.mesh.fields import Many, Table
 from rostra.mesh.gateways import MESH
@@ -153,7 +153,8 @@ async def close_proxy(request: Request, agent: Agent) -> Response | None:
     query = request.query
     # A proxy that could not resolve a host name polls without a hash. It then names its snapshot with `uses`.
     known_hash = query.get("hash") or query.get("uses")
-    if not query.has("order") or not await agent.proxies.closer.is_due(request.params["id"], request.token, known_hash):
+    revocations = agent.proxies.revocations
+    if not query.has("order") or not await revocations.is_closing_due(request.params["id"], request.token, known_hash):
         return None
     snapshot = closed_snapshot(request.params["id"] in agent.local.drains.ended)
     return Response(200, snapshot, {"Content-Type": "application/json", "X-Consul-ContentHash": CLOSED_HASH})

@@ -15,8 +15,8 @@ from rostra.acl.rules import Grant
 from rostra.agent.cluster.access import token_watches
 from rostra.agent.cluster.access.token_watches import TokenWatches
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.proxycfg import closed_snapshot
 from rostra.agent.proxycfg import leaf as leaf_module
+from rostra.agent.proxycfg import revocation
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.local import LocalAgent
@@ -181,7 +181,7 @@ async def test_a_refusal_by_a_server_without_a_leader_closes_nothing():
         w.servers.set("first-secret", None)
         await eventually(lambda: w.servers.barriers >= asked + 2)
         assert not w.closed
-        assert not await w.proxies.closer.is_due(PROXY, "first-secret", "some-hash")
+        assert not await w.proxies.revocations.is_closing_due(PROXY, "first-secret", "some-hash")
         w.servers.has_leader = True
         await eventually(lambda: w.closed)
 
@@ -258,25 +258,25 @@ async def test_a_process_may_look_for_a_new_token_before_it_is_closed(monkeypatc
     async with world() as w:
         await w.register(supervise=False)
         revocations = w.proxies.revocations
-        is_due = w.proxies.closer.is_due
+        is_due = w.proxies.revocations.is_closing_due
         revocations.accepted(PROXY, "second-secret")
-        monkeypatch.setattr(closed_snapshot, "GRACE_S", 600.0)
+        monkeypatch.setattr(revocation, "GRACE_S", 600.0)
         assert not await is_due(PROXY, "guessed-secret", "some-hash")
         assert revocations.problem_of(PROXY) is None  # its own process is still served
         w.servers.set("second-secret", None)
         assert not await is_due(PROXY, "second-secret", "some-hash")
         assert "the token of its process" in revocations.problem_of(PROXY).reason
-        monkeypatch.setattr(closed_snapshot, "GRACE_S", 0.0)
+        monkeypatch.setattr(revocation, "GRACE_S", 0.0)
         assert await is_due(PROXY, "second-secret", "some-hash")
-        assert not await is_due(PROXY, "second-secret", closed_snapshot.CLOSED_HASH)
+        assert not await is_due(PROXY, "second-secret", revocation.CLOSED_HASH)
         assert not await is_due(PROXY, "first-secret", "some-hash")
 
 
 async def test_a_full_table_of_refused_processes_shortens_the_grace_period(monkeypatch):
-    monkeypatch.setattr(closed_snapshot, "REFUSED_MAX", 2)
-    monkeypatch.setattr(closed_snapshot, "GRACE_S", 600.0)
+    monkeypatch.setattr(revocation, "REFUSED_MAX", 2)
+    monkeypatch.setattr(revocation, "GRACE_S", 600.0)
     async with world() as w:
-        assert [await w.proxies.closer.is_due(PROXY, f"gone-{i}", "some-hash") for i in range(3)] == [
+        assert [await w.proxies.revocations.is_closing_due(PROXY, f"gone-{i}", "some-hash") for i in range(3)] == [
             False,
             False,
             True,
@@ -290,7 +290,7 @@ async def test_a_deregistered_proxy_may_drain_only_with_the_token_of_a_service()
 
 
 def test_closed_snapshot_also_denies_all_in_older_proxies():
-    snapshot = ProxySnapshot.from_json(closed_snapshot.closed_snapshot())
+    snapshot = ProxySnapshot.from_json(revocation.closed_snapshot())
     assert snapshot.is_closed is True
     assert snapshot.public is None
     assert snapshot.upstreams == ()
@@ -338,7 +338,7 @@ async def test_proxy_is_closed_while_its_intentions_or_token_cannot_be_followed(
         w.servers.set("first-secret", grants(intentions="write"))
         await eventually(lambda: w.closed)
         assert "keeps failing" in w.closed[PROXY].reason
-        assert await w.proxies.closer.is_due(PROXY, "first-secret", "its hash")
+        assert await w.proxies.revocations.is_closing_due(PROXY, "first-secret", "its hash")
         failing.clear()
         served = await eventually(w.served)
         assert [(rule.source, rule.action) for rule in served.snapshot.intentions] == [("web", "deny")]
