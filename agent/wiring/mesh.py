@@ -12,16 +12,14 @@ from rostra.agent.envoy.ads_ports import AdsPorts
 from rostra.agent.envoy.monitoring.canary_stats import report_canary_stats
 from rostra.agent.envoy.monitoring.health import report_problems
 from rostra.agent.envoy.monitoring.limit_stats import watch_limits
-from rostra.agent.envoy.monitoring.port_conflicts import report_port_conflicts
-from rostra.agent.envoy.monitoring.probe_errors import report_probe_errors
-from rostra.agent.envoy.monitoring.sidecar_health import report_refusing_sidecars
+from rostra.agent.envoy.monitoring.listener_problems import report_port_conflicts, report_probe_errors
+from rostra.agent.envoy.monitoring.sidecar_health import report_invalid_leaves, report_refusing_sidecars
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.denied_connections import close_denied_connections
 from rostra.agent.proxies.draining import Drainer
 from rostra.agent.proxies.sidecars import Sidecars
 from rostra.agent.proxies.supervisor import find_processes, left_running
 from rostra.agent.proxies.trust_report import report_site_roots, report_trust_bundles
-from rostra.agent.proxycfg.leaf_health import report_invalid_leaves
 from rostra.agent.registration.leader_report import LeaderReport
 from rostra.agent.reload import Reload
 from rostra.agent.settings.table import GRPC_PORT

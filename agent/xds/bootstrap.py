@@ -86,7 +86,7 @@ def bootstrap(start: Start) -> Json:
         runtime |= defaults.NO_PREMATURE_RESET_LIMIT
         metadata[MESH_ONLY] = True
     adjustable = []
-    if start.files_max:  # for `agent/envoy/monitoring/fair_share.py`
+    if start.files_max:  # for `agent/envoy/monitoring/limit_stats.py`
         metadata |= {CONNECTIONS_MAX: defaults.connections_max(start.files_max), MEMORY_BYTES: start.memory_bytes}
         adjustable = [{"name": "admin", "admin_layer": {}}]
     return some(

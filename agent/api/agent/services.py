@@ -31,7 +31,7 @@ from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
 from rostra.agent.definitions.proxy_support import unapplied_in_registration
 from rostra.agent.definitions.schema import CHECK, SERVICE, fields
 from rostra.agent.definitions.types import DecodeError
-from rostra.agent.envoy.monitoring.upstream_status import upstreams_status
+from rostra.agent.envoy.monitoring.health import upstreams_status
 from rostra.agent.http.admission import permissions
 from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.parameters import add_warning, definition_in, parameters, read_body

@@ -11,8 +11,7 @@ from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import PROXIES
 from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.envoy.ads_ports import load_ads
-from rostra.agent.envoy.monitoring.health import status_of
-from rostra.agent.envoy.monitoring.upstream_status import upstreams_status
+from rostra.agent.envoy.monitoring.health import status_of, upstreams_status
 from rostra.agent.http.admission.permissions import agent_write, holds_key_of_proxy, row_by_row
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.reading.read_headers import acl_filtered_header, anonymous

@@ -1,11 +1,16 @@
-"""Poll the stats of this host's Envoys, to report the limits that they reach and to apply `fair_share.py`."""
+"""Poll the stats of this host's Envoys, to report the limits that they reach and to share out their connections.
+
+One sidecar must not take all the connections of a shared Envoy. Equal shares would stop a busy service while the Envoy
+is nearly empty. Instead, a sidecar may take most of what the others leave free. The limits are runtime values of the
+listeners, so changing them drains nothing, and they stay in force while the agent is down.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -13,7 +18,6 @@ from urllib.parse import unquote
 
 from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.envoy.instances import Envoys
-from rostra.agent.envoy.monitoring import fair_share
 from rostra.agent.envoy.reached_limits import REMEMBERED_S
 from rostra.agent.xds import defaults
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, Compiled
@@ -51,6 +55,16 @@ _OF_LISTENER = {
 }
 #: These limits delay calls or their retries, which a flow cannot tell from a slow or failing service.
 _OF_CLUSTER = {"upstream_cx_overflow": proxy_limits.CONNECTIONS, "upstream_rq_retry_overflow": proxy_limits.RETRIES}
+#: One sidecar may take this share of the capacity that the others leave free.
+_SHARE = 0.9
+#: A sidecar may always have this many connections.
+_CONNECTIONS_MIN = 256
+#: The share of Envoy's memory that counts as capacity. It is below `xds.defaults.MEMORY_SHARE`, where all are refused.
+_MEMORY_SHARE = 0.6
+#: The memory that a new connection is assumed to need. Each poll replaces the assumption with Envoy's real use.
+_CONNECTION_BYTES = 64 << 10
+#: A limit is sent again only if it has changed by this share.
+_CHANGE_MIN = 0.02
 
 
 async def watch_limits(envoys: Envoys) -> None:
@@ -97,11 +111,11 @@ class _Watch:
     async def _share(self, feed: Feed, sidecars: list[dict[str, int]], stats: Counter[str]) -> None:
         open_count = sum(sum(listeners.values()) for listeners in sidecars)
         memory_used = stats[_MEMORY_PERCENT] / 100
-        free = fair_share.free_connections(open_count, feed.connections_max, memory_used, feed.memory_bytes)
-        wanted = fair_share.listener_limits(sidecars, free if len(sidecars) > 1 else defaults.UNLIMITED)
+        free = free_connections(open_count, feed.connections_max, memory_used, feed.memory_bytes)
+        wanted = listener_limits(sidecars, free if len(sidecars) > 1 else defaults.UNLIMITED)
         if not stats[_HAS_OVERRIDES]:  # a new process has taken over
             self.sent = {}
-        changes = list(fair_share.changes(self.sent, wanted).items())
+        changes = list(limit_changes(self.sent, wanted).items())
         for start in range(0, len(changes), _BATCH):
             batch = dict(changes[start : start + _BATCH])
             values = {
@@ -159,3 +173,30 @@ def _inbound_limits(listener: Json) -> list[int]:
 def _filter_configs(listener: Json) -> Iterator[Json]:
     chains = listener.get("filter_chains", ())
     return (one.get("typed_config", {}) for chain in chains for one in chain.get("filters", ()))
+
+
+def free_connections(open_count: int, connections_max: int, memory_used: float, memory_bytes: int) -> int:
+    """Return how many more connections an Envoy has room for. `memory_used` is a share of `memory_bytes`."""
+    by_memory = int((_MEMORY_SHARE - memory_used) * memory_bytes / _CONNECTION_BYTES)
+    return max(0, min(connections_max - open_count, by_memory))
+
+
+def listener_limits(sidecars: Iterable[Mapping[str, int]], free: int) -> dict[str, int]:
+    """Return the connection limit of each listener. Each item of `sidecars` has the open connections by listener."""
+    limits: dict[str, int] = {}
+    for listeners in sidecars:
+        used = sum(listeners.values())
+        # A call to a service of the same host takes a connection at two sidecars, so each may grow by only half.
+        allowed = min(_SHARE * (free + used), used + _SHARE * free / 2)
+        room = max(_CONNECTIONS_MIN, int(allowed)) - used
+        limits |= {name: max(0, count + room) for name, count in listeners.items()}
+    return limits
+
+
+def limit_changes(sent: Mapping[str, int], wanted: Mapping[str, int]) -> dict[str, int | None]:
+    """Return the limits to send to Envoy, with None for those to remove."""
+    found: dict[str, int | None] = dict.fromkeys(sent.keys() - wanted.keys())
+    for name, limit in wanted.items():
+        if name not in sent or abs(limit - sent[name]) > _CHANGE_MIN * limit:
+            found[name] = limit
+    return found

@@ -15,9 +15,13 @@ from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.monitoring.extension_health import ExtensionHealth
 from rostra.agent.proxycfg.placement import PUBLIC, Step
+from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, Compiled, Key
 from rostra.runtime.clocks.ticks import next_tick
+from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
+from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.wire.errors import Timeout
 
 POLL_S = 1.0
@@ -33,6 +37,8 @@ _ESSENTIAL = {
 }
 #: Patterns in the `config_dump` of those resources that a closed fallback lacks.
 _NOT_CLOSED = {LISTENERS: "stat_prefix", ROUTES: "local_app", CLUSTERS: "load_assignment|eds_config"}
+LEAF_PART = "leaf certificates"
+OFFLINE_REMEDY = "Bring the servers back: only they can renew a leaf. If this host's clock is wrong, correct it."
 
 log = _log.get("agent.envoy")
 
@@ -118,3 +124,31 @@ async def _has_usable_version(envoys: Envoys, proxy_id: str, compiled: Compiled,
             page = await ask_admin(envoys.directory / envoy, "config_dump", **query)
             return all(text.encode() in page for text in needed) and bool(re.search(_NOT_CLOSED[kind].encode(), page))
     return True
+
+
+def leaf_problem(configs: ProxyConfigs, proxy_id: str) -> str:
+    """Return why the proxy's leaf certificate is not valid now, or ""."""
+    proxy = configs.local.services.get(proxy_id)
+    if proxy is None or not proxy.row.kind:
+        return ""
+    return configs.leaves.problem(service_of(proxy.row), token=configs.token_of(proxy))
+
+
+async def report_invalid_leaves(configs: ProxyConfigs) -> None:
+    """Report invalid leaves, and give their sidecars a critical check, until cancelled.
+
+    This polls, because a leaf can become valid or invalid without any event, when the clock is set.
+    """
+    may_have_checks = True
+    while True:
+        await next_tick(POLL_S)
+        invalid = configs.leaves.problems()
+        if problems := invalid or configs.leaves.renewal_problems():
+            remedy = CLOCK_REMEDY if configs.leaves.servers.connected else OFFLINE_REMEDY
+            conditions.report(LEAF_PART, "; ".join(problems), remedy, is_critical=bool(invalid))
+        else:
+            conditions.clear(LEAF_PART)
+        if invalid or may_have_checks:
+            for proxy_id in [key for key, one in configs.local.services.items() if one.row.kind == SIDECAR]:
+                configs.local.report_invalid_leaf(proxy_id, leaf_problem(configs, proxy_id))
+        may_have_checks = bool(invalid)

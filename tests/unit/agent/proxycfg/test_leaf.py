@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.proxycfg import leaf_health
+from rostra.agent.envoy.monitoring import sidecar_health
 from rostra.agent.proxycfg.leaf import Leaf, Leaves, renewal_at_ms
 from rostra.runtime.clocks.wall_clock import WallClock
 from rostra.runtime.concurrency.tasks import Tasks
@@ -116,13 +116,13 @@ async def test_invalid_leaf_does_not_replace_a_valid_one(ahead_s: int) -> None:
 
 
 async def test_sidecar_is_critical_until_its_leaf_from_the_future_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leaf_health, "POLL_S", 0.01)
+    monkeypatch.setattr(sidecar_health, "POLL_S", 0.01)
     servers = StoreServers(has_mesh_ca=True)
     servers.clock_ahead_s = 7200
     async with leaves(servers) as held, agent() as local, Tasks("test") as tasks:
         await local.register_service({"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}})
         configs: Any = SimpleNamespace(local=local, leaves=held, token_of=lambda proxy: "")
-        tasks.start("report", leaf_health.report_invalid_leaves(configs))
+        tasks.start("report", sidecar_health.report_invalid_leaves(configs))
         held.follow("web", lambda: None)
         check = await eventually(lambda: local.checks.get("_leaf:web-sidecar-proxy"))
         assert check.row.status == "critical"

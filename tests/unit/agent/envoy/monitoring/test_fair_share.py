@@ -1,6 +1,6 @@
 """How a shared Envoy's connections are divided among its sidecars."""
 
-from rostra.agent.envoy.monitoring.fair_share import changes, free_connections, listener_limits
+from rostra.agent.envoy.monitoring.limit_stats import free_connections, limit_changes, listener_limits
 
 
 def test_all_listeners_of_a_sidecar_count_against_one_share():
@@ -22,4 +22,4 @@ def test_small_sidecar_keeps_room_when_another_has_filled_the_memory():
 
 def test_only_new_removed_and_noticeably_changed_limits_are_sent():
     sent = {"same": 1000, "lower": 1000, "removed": 1000}
-    assert changes(sent, {"same": 995, "lower": 900, "new": 1}) == {"lower": 900, "new": 1, "removed": None}
+    assert limit_changes(sent, {"same": 995, "lower": 900, "new": 1}) == {"lower": 900, "new": 1, "removed": None}
