@@ -11,8 +11,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from rostra.agent.envoy.credentials.file_formats import CA, JWKS, PAIR, expiry
-from rostra.agent.envoy.credentials.file_watches import FileWatch, FileWatches, Source, Version
+from rostra.agent.envoy.credentials.file_watches import CA, JWKS, PAIR, FileWatch, FileWatches, Source, Version, expiry
 from rostra.agent.envoy.credentials.key_watches import KeyWatch
 from rostra.agent.xds import fallbacks, protos
 from rostra.agent.xds.filters import jwt_keys

@@ -14,15 +14,16 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
+from rostra.acl.claims import signing_keys
 from rostra.agent.envoy import file_reader
-from rostra.agent.envoy.credentials import file_formats
 from rostra.agent.envoy.credentials.key_watches import KeyWatches
 from rostra.agent.xds.program import user_ids
 from rostra.runtime.concurrency.side_threads import SideThreads
@@ -40,13 +41,16 @@ READ_S = 5.0
 #: How long a watch and its stored version outlast their last use.
 UNUSED_S = 600.0
 _SUFFIX = ".accepted"
+PAIR, CA, JWKS = "pair", "ca", "jwks"
+_BEGIN = "-----BEGIN"
+_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----[A-Za-z0-9+/=\s]++-----END \1-----", re.ASCII)
 _THREADS = SideThreads(32, "envoy-files")
 
 _limited = _log.RateLimited(_log.get("agent.envoy"), 60.0)
 
 
 class Source(NamedTuple):
-    """Files that change together. `kind` is from `file_formats`. With `may_send`, Envoy may get their content."""
+    """Files that change together. `kind` is PAIR, CA or JWKS. With `may_send`, Envoy may get their content."""
 
     kind: str
     paths: tuple[str, ...]
@@ -164,7 +168,7 @@ class FileWatch:
             with suppress(OSError, ValueError, TypeError, AttributeError):
                 contents = [text.encode() for text in json.loads(await _THREADS.run(self.stored_at.read_bytes))]
                 if len(contents) == len(self.source.paths):
-                    self._accepted = self._stored = await _THREADS.run(_checked, self.source, contents)
+                    self._accepted = self._stored = await _THREADS.run(_version_of, self.source, contents)
         elif self.stored_at and self._writer and (accepted := self._accepted) != self._stored:
             store = partial(write_if_changed, self.stored_at, json.dumps(accepted.texts).encode())
             try:
@@ -215,17 +219,67 @@ def _read(source: Source, stamp: str) -> _Reading:
     error = None
     if source.may_send:
         try:
-            return _Reading(_checked(source, [file_reader.read_as(*user_ids(), path) for path in source.paths]))
+            return _Reading(_version_of(source, [file_reader.read_as(*user_ids(), path) for path in source.paths]))
         except (file_reader.Unreadable, file_reader.Unsafe, ValueError) as raised:
             error = raised.with_traceback(None)
     expires = 0.0
-    if source.kind == file_formats.PAIR and os.path.isabs(source.paths[0]):
+    if source.kind == PAIR and os.path.isabs(source.paths[0]):
         # This uses the agent's permissions, but the expiry is shown only once Envoy has loaded the file itself.
         with suppress(file_reader.Unreadable, file_reader.Unsafe):
-            expires = file_formats.expiry(file_reader.read(source.paths[0]))
+            expires = expiry(file_reader.read(source.paths[0]))
     return _Reading(Version((), expires, stamp), error)
 
 
-def _checked(source: Source, contents: list[bytes]) -> Version:
-    texts = file_formats.checked(source.kind, source.paths, contents)
-    return Version(texts, file_formats.expiry(texts[0].encode()) if source.kind == file_formats.PAIR else 0.0)
+def _version_of(source: Source, contents: list[bytes]) -> Version:
+    texts = checked(source.kind, source.paths, contents)
+    return Version(texts, expiry(texts[0].encode()) if source.kind == PAIR else 0.0)
+
+
+def checked(kind: str, paths: Sequence[str], contents: Sequence[bytes]) -> tuple[str, ...]:
+    """Return the text to send to Envoy for each file. Raises ValueError, without its content, if one is incomplete."""
+    texts = [one.decode("utf-8-sig", errors="replace") for one in contents]
+    if kind == JWKS:
+        with suppress(ValueError, LookupError, TypeError, RecursionError):
+            listed = json.loads(texts[0])["keys"]
+            if keys := signing_keys(listed):
+                return (texts[0] if len(keys) == len(listed) else json.dumps({"keys": keys}),)
+        raise ValueError(f"{paths[0]} is not a complete JSON Web Key Set with at least one signing key")
+    certificates = _blocks(paths[0], texts[0], "CERTIFICATE", "CRL")
+    if kind == CA:
+        return (certificates,)
+    key = _blocks(paths[1], texts[1], "PRIVATE KEY")
+    if _is_mismatched(certificates, key):
+        raise ValueError(f"the certificate {paths[0]} does not match the key {paths[1]}")
+    return certificates, key
+
+
+def expiry(chain: bytes) -> float:
+    """Return when the first certificate expires, as a Unix time, or 0 if it cannot be parsed."""
+    from cryptography import x509
+
+    with suppress(ValueError, x509.InvalidVersion):
+        return x509.load_pem_x509_certificate(chain).not_valid_after_utc.timestamp()
+    return 0.0
+
+
+def _blocks(path: str, text: str, *labels: str) -> str:
+    """Return the PEM blocks whose label ends with one of `labels`."""
+    rest = _BLOCK.sub("", text)
+    last_line = rest.rpartition("\n")[2]
+    if f"\n{_BEGIN}" in f"\n{rest}" or "\0" in rest or (last_line and _BEGIN.startswith(last_line)):
+        raise ValueError(f"{path} is incomplete, encrypted or not in PEM format")
+    if found := "".join(f"{one[0]}\n" for one in _BLOCK.finditer(text) if one[1].endswith(labels)):
+        return found
+    raise ValueError(f"{path} has no {labels[0].lower()} in PEM format")
+
+
+def _is_mismatched(chain: str, key: str) -> bool:
+    """Compare the public keys. Envoy judges what cannot be parsed here, because its parser is more tolerant."""
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    with suppress(ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
+        private = load_pem_private_key(key.encode(), None, unsafe_skip_rsa_key_validation=True)  # it signs nothing
+        return private.public_key() != x509.load_pem_x509_certificate(chain.encode()).public_key()
+    return False

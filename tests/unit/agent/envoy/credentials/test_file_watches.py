@@ -14,8 +14,7 @@ import pytest
 
 from rostra.agent.envoy import file_reader
 from rostra.agent.envoy.credentials import file_watches
-from rostra.agent.envoy.credentials.file_formats import CA, JWKS, PAIR, checked
-from rostra.agent.envoy.credentials.file_watches import FileWatch, FileWatches, Source
+from rostra.agent.envoy.credentials.file_watches import CA, JWKS, PAIR, FileWatch, FileWatches, Source, checked
 from rostra.agent.xds.program import user_ids
 from rostra.runtime.concurrency.tasks import Tasks
 from tests.support.certificates import write_self_signed

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from rostra.agent.envoy.credentials import key_watches
 from rostra.agent.envoy.credentials.file_resources import FileResources
 from rostra.agent.envoy.credentials.file_watches import FileWatches
-from rostra.agent.envoy.credentials.key_fetch import fetch_keys, normalized
+from rostra.agent.envoy.credentials.key_watches import fetch_keys, normalized
 from rostra.agent.xds.filters import jwt, jwt_keys
 from rostra.agent.xds.shapes import EXTENSIONS, Compiled, Own
 from rostra.runtime.clients.http_client import NotConnected, Unreachable

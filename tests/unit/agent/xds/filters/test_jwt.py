@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from rostra.agent.envoy.credentials import file_formats
-from rostra.agent.envoy.credentials.key_fetch import normalized
+from rostra.agent.envoy.credentials import file_watches
+from rostra.agent.envoy.credentials.key_watches import normalized
 from rostra.agent.xds.filters import jwt_keys, key_formats
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.traffic import Inbound, Traffic
@@ -31,7 +31,7 @@ def key_set(*purposes):
 
 
 def from_file(data):
-    return file_formats.checked(file_formats.JWKS, ["keys.json"], [data])[0]
+    return file_watches.checked(file_watches.JWKS, ["keys.json"], [data])[0]
 
 
 def from_entry(data):
