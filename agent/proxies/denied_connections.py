@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.supervision.resets import request_reset
@@ -26,14 +26,17 @@ from rostra.agent.proxies.connection_rules import (
     other_sockets,
     parse_reports,
 )
-from rostra.agent.proxies.stale_connections import stale_connections
 from rostra.agent.registration.proxy_choice import service_of
-from rostra.agent.xds.filters.open_connections import Chain
+from rostra.agent.xds.filters.open_connections import Chain, decode_chain
+from rostra.agent.xds.traffic import Switchover
 from rostra.connect_proxy.hot_restart import DRAIN_S
+from rostra.connect_proxy.snapshot import Endpoint
 from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
+from rostra.runtime.network import names
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
+from rostra.wire.values.address import is_address
 
 #: Reports are collected for this long before a reset, because each reset inspects all of Envoy's descriptors.
 BATCH_S = 0.1
@@ -194,3 +197,39 @@ def _listeners(envoys: Envoys) -> Iterator[tuple[str, Address]]:
         for fed in feed.all_proxies.values():
             if feed.resets and fed.compiled:
                 yield from ((feed.name, address) for address in fed.compiled.addresses)
+
+
+def stale_connections(envoys: Envoys, reports: Iterable[Json]) -> dict[Ends, Cause]:
+    """Return the dialed sockets that `CloseStaleConnections` closes. Malformed reports are skipped."""
+
+    @cache
+    def switchover_of(encoded: str) -> Switchover | None:
+        chain = decode_chain(encoded)
+        feds = (feed.all_proxies.get(chain.proxy_id) for feed in reversed(envoys.feeds))
+        known = (fed.compiled for fed in feds if fed and fed.compiled and chain.id in fed.compiled.chains)
+        return next((compiled.switchovers.get(chain.id) for compiled in known), None)
+
+    found = {}
+    for report in reports:
+        with suppress(*MALFORMED):
+            if "to" in report and (switchover := switchover_of(report["chain"])):
+                _, (address, port) = ends = ends_of(report, of_upstream=True)
+                if switchover.closes(_instances_at(Endpoint(address, port), report.get("host"), switchover)):
+                    reason = f"the instance {report['to']} is stale (CloseStaleConnections)"
+                    found[ends] = Cause(decode_chain(report["chain"]).proxy_id, reason)
+    return found
+
+
+def _instances_at(dialed: Endpoint, chosen_host: str | None, switchover: Switchover) -> set[Endpoint]:
+    """Return the names that the instance at a dialed address may have.
+
+    Envoy reports the host name of the endpoint that it chose, but one of that endpoint's alternatives may have served.
+    So that name counts only if no listed instance has the address, as after a change in DNS.
+    """
+    if dialed in switchover.kept or dialed in switchover.stale:
+        return {dialed}
+    if not chosen_host:
+        return {dialed}
+    named = (one for one in (*switchover.kept, *switchover.stale) if not is_address(one.address))
+    found = {one for one in named if one.port == dialed.port and dialed.address in names.followed(one.address)}
+    return found or {dialed if is_address(chosen_host) else Endpoint(chosen_host, dialed.port)}
