@@ -2,13 +2,11 @@
 
 gauges.py          the metrics of the agent and its server; `certificates.py` has certificate expiry
 proxy_metrics.py   collects the proxies' metrics; `envoy_names.py` renders them under Envoy's names
-metrics_dump.py    logs the metrics at SIGUSR1
 statsd.py          pushes metrics to statsd, statsite and DogStatsD
 loader.py          loads the modules below once a `telemetry` entry needs them
 exporter.py        runs what the entry `global` configures; `outbox.py` has its queues and HTTP client
-delivery.py        reports failed exports; `own_exports.py` keeps exports from being traced
+delivery.py        reports failed exports
 formats.py         encodes OTLP, Zipkin and Datadog
 control_spans.py   spans of writes and xDS pushes
 proxies.py         receives the proxies' records; `records.py` turns them into log lines and spans
-envoy_connections.py  records of Envoy's TCP connections, from the flow log
 """

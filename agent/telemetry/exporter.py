@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from itertools import islice
+from urllib.parse import urlsplit
 
 import orjson
 
@@ -20,10 +21,9 @@ from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.context import Agent
 from rostra.agent.telemetry import formats
 from rostra.agent.telemetry.control_spans import ControlPlane
-from rostra.agent.telemetry.formats import ROSTRA, Batch, Dialect, Span
+from rostra.agent.telemetry.formats import ROSTRA, TRACES, Batch, Dialect, Span
 from rostra.agent.telemetry.gauges import as_prometheus
-from rostra.agent.telemetry.outbox import Collector, Outbox, PartialSuccess, Refused
-from rostra.agent.telemetry.own_exports import collector_services
+from rostra.agent.telemetry.outbox import USER_AGENT_PREFIX, Collector, Outbox, PartialSuccess, Refused
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import tracing_of
 from rostra.runtime.concurrency.slices import next_slice
@@ -39,6 +39,7 @@ LAST_S = 0.5
 _LINES_MAX = 16
 #: Metric series per call of the worker thread.
 _SERIES_MAX = 200
+_LOOPBACK = "127.0.0.1"
 
 
 class Exporter:
@@ -171,3 +172,32 @@ async def _each(lines: bytes, take: Callable[[bytes], None]) -> None:
             await next_slice()
         with suppress(orjson.JSONDecodeError):  # NaN, or a truncated character
             take(line)
+
+
+def collector_services(backend: Json, proxies: Iterable[Json]) -> frozenset[str]:
+    """Return the destinations of those upstreams of `proxies` that listen at a URL of `backend`."""
+    addresses = set()
+    for name in TRACES.keys() & backend.keys():
+        with suppress(ValueError):  # delivery reports an invalid URL
+            url = urlsplit(backend[name])
+            addresses.add((_normalized_host(url.hostname), url.port))
+    return frozenset(
+        upstream.get("destination_name", "").lower()
+        for proxy in proxies
+        for upstream in proxy.get("upstreams", ())
+        if (_normalized_host(upstream.get("local_bind_address")), upstream.get("local_bind_port", 0)) in addresses
+    )
+
+
+def is_export(record: Json, collectors: frozenset[str]) -> bool:
+    """Return whether an agent has called a collector. A TCP connection has no headers, so each one counts as such.
+
+    If the collector is in the mesh, each export passes through proxies. Exporting their records would never end.
+    """
+    if (record["destination"] or "").lower() not in collectors:
+        return False
+    return not record.get("protocol") or (record["user_agent"] or "").startswith(USER_AGENT_PREFIX)
+
+
+def _normalized_host(host: str | None) -> str:
+    return _LOOPBACK if not host or host in ("localhost", "0.0.0.0") else host

@@ -1,4 +1,4 @@
-"""Metrics that are computed only when `/v1/agent/metrics` is requested.
+"""Metrics that are computed only on demand, such as for `/v1/agent/metrics`.
 
 They cover this host's checks, proxies and disk, and its server process, under the names that Consul dashboards use.
 """
@@ -24,6 +24,7 @@ from rostra.agent.envoy.monitoring.health import (
 from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.runtime.observability import conditions, log_queue
+from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.metrics import BUCKETS_S, Histogram, Metrics
 from rostra.wire.errors import RostraError
 from rostra.wire.methods import Method, NoArguments, Reply
@@ -44,6 +45,11 @@ COUNTERS = frozenset(
 APART = frozenset({"consul", "autopilot", "federation"})
 #: Check statuses as the values that dashboards expect.
 STATUSES = {"passing": 0, "warning": 1, "critical": 2}
+_KINDS = {"Gauges": "gauge", "Counters": "counter", "Samples": "sample"}
+#: The pause after each logged metric, which lets the event loop work and the log's queue drain.
+_LOG_PAUSE_S = 0.001
+
+log = logging.get("agent.metrics")
 
 
 async def as_prometheus(agent: Agent) -> str:
@@ -175,3 +181,16 @@ def measure_server_process(stats: Mapping[str, Any], timers: dict[str, Histogram
 
 async def _flow_log_metrics(agent: Agent) -> Metrics:
     return await agent.flows.metrics() if agent.flows else Metrics()
+
+
+async def log_metrics_at_each(agent: Agent, requested: asyncio.Event) -> None:
+    """Write the metrics to the process log, one line for each, whenever SIGUSR1 sets `requested`."""
+    while True:
+        await requested.wait()
+        requested.clear()
+        metrics = await as_json(agent)
+        for key, kind in _KINDS.items():
+            for metric in metrics[key]:
+                fields = {name.lower(): value for name, value in metric.items() if value != {}}
+                log.requested(kind, **fields)
+                await asyncio.sleep(_LOG_PAUSE_S)

@@ -16,8 +16,8 @@ from pathlib import Path
 import orjson
 
 from rostra.agent.context import Agent
-from rostra.agent.telemetry import envoy_connections, own_exports, records
-from rostra.agent.telemetry.exporter import Exporter
+from rostra.agent.telemetry import records
+from rostra.agent.telemetry.exporter import Exporter, is_export
 from rostra.agent.telemetry.formats import Batch, otlp_line
 from rostra.agent.telemetry.outbox import Outbox, Refused
 from rostra.mesh.fields import Json
@@ -52,10 +52,10 @@ class Proxies:
         try:
             told = orjson.loads(line.decode(errors="replace"))
             record, policy = self._of_envoy(told) if isinstance(told, dict) else self._of_builtin(*told)
-            is_export = own_exports.is_export(record, self._exporter.collector_services)
-            if "span" in record["for"] and policy.tracing and not is_export:
+            is_own_export = is_export(record, self._exporter.collector_services)
+            if "span" in record["for"] and policy.tracing and not is_own_export:
                 self._exporter.span(records.as_span(record, policy.tracing["Tags"]))
-            if "log" in record["for"] and policy.logs and not (is_export and policy.logs.get("Type") == "otlp"):
+            if "log" in record["for"] and policy.logs and not (is_own_export and policy.logs.get("Type") == "otlp"):
                 self._log(record, policy.logs)
         except (ValueError, TypeError, LookupError, AttributeError):  # truncated, or its proxy is gone
             return False
@@ -65,9 +65,9 @@ class Proxies:
         """Export spans for the outbound TCP connections that Envoys have closed."""
         views = (fed.view for feed in self._agent.envoys.feeds for fed in feed.proxies.values() if fed.view)
         tracing = {view.traffic.own.service: view.traffic.telemetry.tracing for view in views}
-        sampled = envoy_connections.sampled(connections, tracing)
+        sampled = records.of_connections(connections, tracing)
         for record in islice(sampled, _CONNECTION_SPANS_MAX):
-            if not own_exports.is_export(record, self._exporter.collector_services):
+            if not is_export(record, self._exporter.collector_services):
                 self._exporter.span(records.as_span(record, tracing[record["service"]]["Tags"]))
         self._agent.metrics.count("telemetry.dropped", sum(1 for _ in sampled), {"signal": "records"})
 

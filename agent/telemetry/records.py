@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import json
 import re
+import time
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
+from random import random
 from typing import Any
 from urllib.parse import unquote
 
@@ -22,7 +25,7 @@ from rostra.agent.telemetry.formats import Span
 from rostra.agent.xds.traffic import Inbound, Traffic
 from rostra.mesh import log_format
 from rostra.mesh.fields import Json
-from rostra.mesh.flows import GRPC_FAILURES
+from rostra.mesh.flows import GRPC_FAILURES, UNKNOWN, Counts, Flow
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.kinds.telemetry import Policy
 from rostra.mesh.redaction import without_tokens
@@ -214,3 +217,36 @@ def _service(text: str | None) -> str:
     """Return the service of the first SPIFFE ID in `text`, or ""."""
     found = _SERVICE.search(text or "")
     return unquote(found[1]) if found else ""
+
+
+def of_connections(connections: Iterable[tuple[Flow, Counts]], tracing: Mapping[str, Json]) -> Iterator[Json]:
+    """Yield the record of each failed or sampled connection. `tracing` has the settings of each calling service.
+
+    These are the outbound TCP connections in Envoy's flow log. Envoy has no access logger for their spans, because
+    adding or changing one would close the listener's connections. The flow log has no times, so such a span has no
+    duration.
+    """
+    for flow, (_, _, bytes_up, bytes_down, _) in connections:
+        if flow.destination == UNKNOWN or not (settings := tracing.get(flow.source)):
+            continue
+        is_sampled = random() * 100 < settings["Sampling"]  # noqa: S311
+        error = "" if flow.outcome == "ok" else flow.rule or flow.outcome
+        if is_sampled or error:
+            yield {
+                "service": flow.source,
+                "engine": "envoy",
+                "direction": "outbound",
+                "source": flow.source,
+                "destination": flow.destination,
+                "subset": flow.subset or None,
+                "trace_id": None,
+                "span_id": None,
+                "parent": "",
+                "is_sampled": is_sampled,
+                "start_us": time.time_ns() // 1000,
+                "duration_us": 0,
+                "bytes_received": bytes_up,
+                "bytes_sent": bytes_down,
+                "response_flags": "-",
+                "error": error,
+            }

@@ -44,7 +44,7 @@ from rostra.agent.proxies.maintenance import enforce_maintenance
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.usage_report import UsageReport
 from rostra.agent.reload import Reload
-from rostra.agent.telemetry.metrics_dump import log_metrics_at_each
+from rostra.agent.telemetry.gauges import log_metrics_at_each
 from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.agent.views.row_filters import mesh_rule

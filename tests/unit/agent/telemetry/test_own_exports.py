@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.agent.telemetry.own_exports import collector_services, is_export
+from rostra.agent.telemetry.exporter import collector_services, is_export
 
 UPSTREAMS = [{"destination_name": "Zipkin", "local_bind_port": 9411}, {"destination_name": "db"}]
 
