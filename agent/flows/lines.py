@@ -16,7 +16,7 @@ from urllib.parse import unquote
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse, trust_domain_of
 from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule, qualified, split_source
-from rostra.agent.flows import cancellations, refusals
+from rostra.agent.flows import outcomes
 from rostra.agent.xds.authorization import jwt_reasons
 from rostra.mesh import proxy_limits
 from rostra.mesh.flows import (
@@ -125,7 +125,7 @@ class Lines:
         refused = flow
         if not flow and "route_name" in record and head.startswith(b"call\t"):  # a gateway has chosen no service
             refused = self._flow(b"unrouted" + head.removeprefix(b"call"), path)
-        if refused and (cause := refusals.cause_of(record, refused.outcome)):
+        if refused and (cause := outcomes.cause_of(record, refused.outcome)):
             return refused.refused(cause)
         return flow
 
@@ -159,7 +159,7 @@ class Lines:
             raise ValueError("an impossible port or name")
         if flow is not None and b"UAEX" in head[4]:
             outcome = "failed" if flow.reporter == DESTINATION else "ok"  # as for a denial by an intention
-            flow = flow._replace(outcome=outcome).refused(refusals.AUTHORIZER)
+            flow = flow._replace(outcome=outcome).refused(outcomes.AUTHORIZER)
         if flow is None or not method:
             return flow
         return Flow(*flow[:10], _METHODS.get(method, "OTHER"), class_of(path.decode("latin-1")))
@@ -178,7 +178,7 @@ class Lines:
         if kind == "unrouted":
             return Flow(SOURCE, service, UNKNOWN, "http", _class_of(status))
         if kind == "proxy-header":
-            return Flow(SOURCE, service, UNKNOWN).refused(refusals.PROXY_HEADER)
+            return Flow(SOURCE, service, UNKNOWN).refused(outcomes.PROXY_HEADER)
         if kind in ("call", "dial"):
             meant, slash, subset = map(unquote, detail.partition("/"))
             if peer and self._origins:
@@ -245,7 +245,7 @@ def _is_cancelled(flow: Flow, head: bytes, record: Mapping[str, object], respons
         return False
     http, _, grpc = head.split(b"\t")[4].partition(b" ")
     grpc_status = int(grpc) if grpc.isdigit() else None
-    return cancellations.is_cancelled(record, record["why"], int(http), grpc_status, response_bytes > 0)
+    return outcomes.is_cancelled(record, record["why"], int(http), grpc_status, response_bytes > 0)
 
 
 def _service_of(uri: str) -> str:

@@ -19,7 +19,7 @@ from urllib.parse import unquote
 import orjson
 
 from rostra.acl.intention import HERE, UNLINKED, Origin, deciding_rule, qualified
-from rostra.agent.flows import cancellations, refusals
+from rostra.agent.flows import outcomes
 from rostra.agent.telemetry.control_spans import new_id
 from rostra.agent.telemetry.formats import Span
 from rostra.agent.xds.traffic import Inbound, Traffic
@@ -74,12 +74,12 @@ def of_envoy(told: Json, traffic: Traffic) -> Json:
         told["denied_by"] = rule if is_denied else None
     grpc = None if told["grpc"] is None else int(told["grpc"])
     if told["protocol"]:
-        told["denied_by"] = refusals.denied_by(told, destination if told["direction"] == "inbound" else service)
+        told["denied_by"] = outcomes.denied_by(told, destination if told["direction"] == "inbound" else service)
         error = (not 0 < status < 500 and f"{status} {told['response_code_details']}") or ""
         error = error or f"gRPC {grpc}" * (grpc in GRPC_FAILURES)
-        if cancellations.is_cancelled(told, told["response_code_details"], status, grpc, bool(told["bytes_sent"])):
+        if outcomes.is_cancelled(told, told["response_code_details"], status, grpc, bool(told["bytes_sent"])):
             error = ""
-            grpc = cancellations.STATUS
+            grpc = outcomes.CANCELLED_STATUS
             is_slow = 0 < traffic.telemetry.tracing.get("Slow", 0) <= (told["duration"] or 0) * MILLISECOND
             if told["for"] == "span" and flag != "1" and not is_slow:  # Envoy has kept it only as a failure
                 told["for"] = ""

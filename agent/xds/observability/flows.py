@@ -3,8 +3,8 @@
 A line is a JSON object with the keys `peer` and `line`. `peer` has the URIs of the other end's certificate, which a
 linked site chooses and which Envoy escapes only in JSON. `line` has these tab-separated fields, with `peer` left empty.
 A client controls only the last two. A request also has the key `why`, with the origin of its response.
-A listener that can refuse it adds `route_name` and `jwt`, which `agent/flows/refusals.py` reads.
-A gRPC listener adds the keys of `DEADLINE`, which `agent/flows/cancellations.py` reads.
+A listener that can refuse it adds `route_name` and `jwt`, and a gRPC listener adds the keys of `DEADLINE`.
+`agent/flows/outcomes.py` reads those.
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 
