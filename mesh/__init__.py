@@ -11,10 +11,10 @@ gateways.py      binds routes to listeners; `hosts.py` compares host names
 virtual.py       virtual IPs for transparent proxies
 rollout.py       canary weights and rollback conditions
 explain.py       explains why a call is allowed or denied
-support.py       declares which proxies apply a field; `support_table.py` lists the declarations
-unapplied.py     refusals and warnings for fields that are not applied
+support.py       declares which proxies apply a field
+unapplied.py     lists those declarations; refusals and warnings for fields that are not applied
 lint.py          warns about valid entries that are probably mistakes
 plan.py          compares two sets of intentions; `replay.py` tests them against recorded traffic
 flows.py         traffic counters and their aggregation; `paths.py` groups request paths
-log_format.py    access log formats
+log_format.py    access log formats, and the redaction of tokens
 """

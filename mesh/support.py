@@ -1,6 +1,6 @@
 """Declare which proxies apply a field. Each field of a configuration entry or a proxy registration has a `Support`.
 
-`support_table.py` lists the declarations, and `unapplied.py` derives refusals and warnings from them.
+`unapplied.py` lists the declarations, and derives refusals and warnings from them.
 """
 
 from __future__ import annotations

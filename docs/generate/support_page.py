@@ -10,7 +10,7 @@ from rostra.agent.definitions.schema import PROXY
 from rostra.mesh.entries import KINDS
 from rostra.mesh.fields import Table
 from rostra.mesh.support import HTTP, OF_KIND, Proxy, Support
-from rostra.mesh.support_table import declarations
+from rostra.mesh.unapplied import declarations
 
 PAGE = Path(__file__).parents[2] / "docs/reference/proxy-support.md"
 BEGIN = "<!-- Below this line `make docs` writes, from the declarations beside the fields. -->\n"

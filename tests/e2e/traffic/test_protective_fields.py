@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from rostra.connect import Service
 from rostra.mesh.support import API_GATEWAYS, ENVOY_SIDECARS, INGRESS_GATEWAYS, NO_PROXY, TERMINATING_GATEWAYS, Proxy
-from rostra.mesh.support_table import protective_and_applied
+from rostra.mesh.unapplied import protective_and_applied
 from tests.support.authorization_server import AuthorizationServer
 from tests.support.every_proxy import HOST_NAME, EveryProxy, restricted
 from tests.support.gateway_sites import peer

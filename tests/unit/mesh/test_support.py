@@ -19,8 +19,7 @@ from rostra.mesh.fields import Field, Subfield, Table, Text
 from rostra.mesh.lint import entry_warnings, tls_conflicts
 from rostra.mesh.merge import merged
 from rostra.mesh.support import SIDECARS, Proxy, Support
-from rostra.mesh.support_table import declarations
-from rostra.mesh.unapplied import refusals
+from rostra.mesh.unapplied import declarations, refusals
 from tests.support.mesh_entries import all_http, by_key, entry
 
 WASM = entry("service-defaults", "db", EnvoyExtensions=[{"Name": "builtin/wasm", "Required": True}])
