@@ -126,7 +126,7 @@ class OutboundPolicy:
     """
 
     dials_first = True
-    _outbound: Outbound
+    outbound: Outbound
     _now: Callable[[], float]
     _failed_at: Callable[[Outbound, Endpoint | None, str], None]
     _source: str = ""
@@ -143,17 +143,13 @@ class OutboundPolicy:
     tries: int = 1
 
     def __post_init__(self) -> None:
-        self._route = self._outbound.routes[0]
+        self._route = self.outbound.routes[0]
         self.edge = self._route.edge
-
-    @property
-    def outbound(self) -> Outbound:
-        return self._outbound
 
     @property
     def bind(self) -> Address:
         """The address of the listener that accepted the connection."""
-        return self._outbound.upstream.bind
+        return self.outbound.upstream.bind
 
     @property
     def identity(self) -> str:
@@ -164,7 +160,7 @@ class OutboundPolicy:
     def is_stale(self) -> bool:
         """True if `CloseStaleConnections` applies to the instance that the connection leads to."""
         target = self._in_use
-        return target is not None and (target.endpoint.address, target.endpoint.port) in self._outbound.stale
+        return target is not None and (target.endpoint.address, target.endpoint.port) in self.outbound.stale
 
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
         if _comparable(certificate.uri) != self._route.identity:
@@ -178,14 +174,14 @@ class OutboundPolicy:
         target = route.balancer.pick(now_s, self._tried, self._source) if route is not None else None
         if route is None or target is None:
             if not self._attempts:
-                self._failed_at(self._outbound, None, "no_endpoint")
+                self._failed_at(self.outbound, None, "no_endpoint")
             return None
         self._tried.append(target)
         self._in_use = target
         self._attempts.append(route.balancer)
         self.tries = len(self._attempts)
-        self._outbound.connections += 1
-        self._outbound.connecting.add(self)
+        self.outbound.connections += 1
+        self.outbound.connecting.add(self)
         self._route = route
         self.edge = route.edge
         at = target.endpoint
@@ -197,7 +193,7 @@ class OutboundPolicy:
         """Return the first route with an available endpoint. If all are in backoff, return the first with an untried
         one. Return None if no attempt is left.
         """
-        routes = self._outbound.routes
+        routes = self.outbound.routes
         if len(self._attempts) >= ATTEMPTS_MAX:
             return None
         if self._exhausted:
@@ -224,7 +220,7 @@ class OutboundPolicy:
             self._gateway_refused(target, has_tried_others=reason == _ALERT)
         else:
             self._route.balancer.failed(target, self._now())
-        self._failed_at(self._outbound, target.endpoint, reason)
+        self._failed_at(self.outbound, target.endpoint, reason)
 
     def _gateway_refused(self, gateway: Target, *, has_tried_others: bool) -> None:
         """Count an attempt that may have reached the instances behind a mesh gateway.
@@ -245,17 +241,17 @@ class OutboundPolicy:
             self._tried.remove(gateway)
 
     def succeeded(self) -> None:
-        self._outbound.connecting.discard(self)
+        self.outbound.connecting.discard(self)
         if self._in_use is not None:
             self._route.balancer.succeeded(self._in_use)
 
     def closed(self) -> None:
         """Release the connection's endpoint, or its place in the queue."""
-        self._outbound.waiting.pop(self, None)
+        self.outbound.waiting.pop(self, None)
         if self._in_use is not None:
             self._route.balancer.released(self._in_use)
-            self._outbound.connections -= 1
-            self._outbound.connecting.discard(self)
+            self.outbound.connections -= 1
+            self.outbound.connecting.discard(self)
             self._in_use = None
 
 
