@@ -37,7 +37,6 @@ _CLOSED: Final = ("hung_up", "reset")
 _ALERT: Final = "refused_by_peer"
 #: The SNI for a service whose name is not a valid one, because a peer with `require_sni` needs some name.
 _UNNAMED: Final = "unnamed.consul"
-#: The underscore is not valid in a host name, but service names have it, and gateways route by them.
 
 
 class Route:
