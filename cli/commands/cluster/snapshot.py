@@ -1,19 +1,24 @@
 """`rostra snapshot save|restore|verify|inspect|decode|agent`: backs up and restores the cluster's state.
 
 `server/backup/verify.py` checks that a file can be restored, and describes it. `snapshot_agent.py` saves on a schedule.
+
+For `decode` and `inspect`, each row of Rostra's state becomes a record with Consul's type name. The record's fields are
+the row's fields in CamelCase; for KV entries, these match Consul's field names. A record's size counts the bytes of its
+strings and values, without the overhead of the file's encoding.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import base64
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
-from rostra.cli.api import path
+from rostra.cli.api import Json, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
-from rostra.cli.commands.cluster import snapshot_contents
 from rostra.cli.commands.cluster.recovery_key import KEY_FLAG, read_key
 from rostra.cli.commands.cluster.snapshot_agent import run
 from rostra.cli.errors import Failed, UsageError, failing
@@ -253,7 +258,7 @@ def _verify(call: Call) -> None:
 
 
 def _decode(call: Call) -> None:
-    for record in snapshot_contents.records(_verified(call)):
+    for record in _records(_verified(call)):
         say(as_json(record, ensure_ascii=True))
 
 
@@ -261,11 +266,11 @@ def _inspect(call: Call) -> None:
     if not call["kvdetails"] and {"kvdepth", "kvfilter"} & set(call.given):
         raise UsageError("-kvdepth and -kvfilter need -kvdetails")
     saved = _verified(call)
-    keys = snapshot_contents.key_stats(saved, call["kvdepth"], call["kvfilter"]) if call["kvdetails"] else None
+    keys = _key_stats(saved, call["kvdepth"], call["kvfilter"]) if call["kvdetails"] else None
     if call["format"] == "json":
-        stats = snapshot_contents.type_stats(saved)
+        stats = _type_stats(saved)
         sizes = {"TotalSize": sum(one["Sum"] for one in stats), "TotalSizeKV": sum(one["Sum"] for one in keys or ())}
-        call.print_if_json({"Meta": snapshot_contents.header(saved), "Stats": stats, "StatsKV": keys, **sizes})
+        call.print_if_json({"Meta": _header(saved), "Stats": stats, "StatsKV": keys, **sizes})
         return
     say(*(f"{name:<12} {value}" for name, value in saved.describe()))  # values start in the same column as in Consul
     if keys is not None:
@@ -310,6 +315,95 @@ def _counted(pieces: Iterable[bytes]) -> Iterator[bytes]:
         size += len(piece)
         progress(f"{size >> 20} MiB")
         yield piece
+
+
+# -- the contents of a snapshot ----------------------------------------------------------------------------------------
+
+#: By table. The other tables have their own name in CamelCase.
+_TYPES = {
+    "kv": "KVS",
+    "nodes": "Node",
+    "services": "Service",
+    "checks": "Check",
+    "sessions": "Session",
+    "intentions": "Intention",
+    "roots": "ConnectCA",
+    "ca": "ConnectCAConfig",
+    "queries": "PreparedQuery",
+    "coordinates": "Coordinate",
+    "acl": "ACLBootstrap",
+    "policies": "ACLPolicy",
+    "roles": "ACLRole",
+    "tokens": "ACLToken",
+    "auth_methods": "ACLAuthMethod",
+    "binding_rules": "ACLBindingRule",
+    "config-entries": "ConfigEntry",
+}
+
+
+def _header(saved: Saved) -> Json:
+    """Return the fields of Consul's snapshot metadata."""
+    about = dict(saved.describe())
+    return {"ID": about["ID"], **{name: int(about[name]) for name in ("Size", "Index", "Term", "Version")}}
+
+
+def _records(saved: Saved) -> Iterator[Json]:
+    """Yield the header, and then a record for each row."""
+    yield {"Type": "SnapshotHeader", "Data": _header(saved)}
+    for name, row in _rows(saved):
+        yield {"Type": name, "Data": _as_json(row)}
+
+
+def _type_stats(saved: Saved) -> list[Json]:
+    """Return the count and size of each type of record."""
+    return _stats((name, _size(row)) for name, row in _rows(saved))
+
+
+def _key_stats(saved: Saved, depth: int, prefix: str) -> list[Json]:
+    """Return the count and size of the keys with this prefix, grouped by their first `depth` path segments."""
+    rows = saved.tables.kv.rows.items()
+    return _stats(("/".join(key.split("/")[:depth]), _size(row)) for key, row in rows if key.startswith(prefix))
+
+
+def _stats(sizes: Iterable[tuple[str, int]]) -> list[Json]:
+    counts = Counter[str]()
+    sums = Counter[str]()
+    for name, size in sizes:
+        counts[name] += 1
+        sums[name] += size
+    largest_first = sorted(counts, key=lambda name: (-sums[name], name))
+    return [{"Name": name, "Sum": sums[name], "Count": counts[name]} for name in largest_first]
+
+
+def _rows(saved: Saved) -> Iterator[tuple[str, object]]:
+    for table in saved.tables.all:
+        if table.make is not None:  # the others hold indexes, counters and sealed keys
+            name = _TYPES.get(table.name) or _camel_case(table.name)
+            yield from ((name, row) for row in table.of_users().values())
+
+
+def _camel_case(name: str) -> str:
+    return "".join("ID" if word == "id" else word.capitalize() for word in name.replace("-", "_").split("_"))
+
+
+def _as_json(value: object) -> object:
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
+        return {_camel_case(name): _as_json(one) for name, one in zip(value._fields, value)}
+    if isinstance(value, Mapping):
+        return {str(name): _as_json(one) for name, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_as_json(one) for one in value]
+    return base64.b64encode(value).decode() if isinstance(value, bytes) else value
+
+
+def _size(value: object) -> int:
+    if isinstance(value, str):
+        return len(value.encode(errors="replace"))
+    if isinstance(value, Mapping):
+        return sum(map(_size, value.items()))
+    if isinstance(value, list | tuple):
+        return sum(map(_size, value))
+    return len(value) if isinstance(value, bytes) else 0
 
 
 COMMANDS = {
