@@ -23,8 +23,7 @@ from rostra.cli.commands.service_mesh import mesh_flows, mesh_sites, mesh_wait
 from rostra.cli.commands.service_mesh.proxy import of_envoy, proxies_of
 from rostra.cli.commands.shared import host_denies
 from rostra.cli.commands.shared.local_agent import CONFIG_DIR_FLAG, with_own_token
-from rostra.cli.commands.shared.refusing_sidecars import refusals_in
-from rostra.cli.commands.shared.serving import status_of, usable_instances
+from rostra.cli.commands.shared.serving import refusals_in, status_of, usable_instances
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed, UsageError
 from rostra.wire.conventions.serving import serves

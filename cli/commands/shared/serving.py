@@ -1,28 +1,30 @@
-"""Ask the agent which instances serve in the mesh, and describe sidecars that serve although their service does not."""
+"""Ask the agent which instances serve in the mesh, and describe sidecars that refuse calls or serve wrongly."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Any
 
-from rostra.cli.api import path
+from rostra.cli.api import Json, path
 from rostra.cli.command import Call
 from rostra.cli.errors import Failed
 from rostra.wire.conventions.serving import USABLE, serves, worst_status
+from rostra.wire.values.text import first_lines
+
+REFUSALS_SHOWN_MAX = 3
 
 
-def status_of(row: dict[str, Any]) -> str:
+def status_of(row: Json) -> str:
     return worst_status(check["Status"] for check in row["Checks"])
 
 
-def usable_instances(call: Call, service: str, expression: str | None = None) -> list[dict[str, Any]]:
+def usable_instances(call: Call, service: str, expression: str | None = None) -> list[Json]:
     """Return the instances that the mesh can use, at least as the last resort."""
     rows = call.client.get(path("health", "connect", service), {"mesh": USABLE, "filter": expression})
     return [row for row in rows if serves(status_of(row))]  # an older agent ignores `mesh`
 
 
-def still_serving(call: Call, service: str, candidates: list[dict[str, Any]]) -> Iterator[str]:
+def still_serving(call: Call, service: str, candidates: list[Json]) -> Iterator[str]:
     """Yield a warning for each sidecar that gets calls for one of `explain`'s candidates that has failed."""
     failed = {(one["Node"], one["ServiceID"]) for one in candidates if not serves(one["Status"])}
     with suppress(Failed):
@@ -50,3 +52,13 @@ def unattached_proxies(call: Call, service_id: str) -> Iterator[str]:
                     f'{proxy_id} stays in the mesh: register it with destination_service_id = "{service_id}",'
                     f" or run `rostra maint -enable -service={proxy_id}`"
                 )
+
+
+def refusals_in(checks: Iterable[Json]) -> list[str]:
+    """Return a line for each of the first few sidecars that refuse all calls, with the cause."""
+    found = [
+        f"{one['ServiceID']} on {one['Node']} refuses all calls: {one['Output'][:300]}"
+        for one in checks
+        if one["CheckID"] == f"_refusing:{one['ServiceID']}"
+    ]
+    return first_lines(found, REFUSALS_SHOWN_MAX)

@@ -18,7 +18,7 @@ from rostra.cli.api import ApiError, Client, client_for, parse_address, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.service_mesh.proxy import proxies_of
 from rostra.cli.commands.shared.local_agent import CONFIG_DIR, is_address_of, load_tokens
-from rostra.cli.commands.shared.refusing_sidecars import refusals_in
+from rostra.cli.commands.shared.serving import refusals_in
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
 from rostra.cli.output import note
