@@ -6,14 +6,12 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from rostra.cli.api import Client, client_for, path
+from rostra.cli.api import ApiError, Client, client_for, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.migration.cluster.copier import Pass, compare
-from rostra.cli.migration.cluster.migrate_index import continue_index
+from rostra.cli.migration.cluster.copier import Pass, Record, compare
 from rostra.cli.migration.cluster.migrate_live import LIVE_COMMANDS
 from rostra.cli.migration.cluster.migrate_survey import survey
-from rostra.cli.migration.cluster.migration_record import Record
 from rostra.cli.migration.cluster.resources import (
     RESOURCES,
     Keys,
@@ -37,6 +35,10 @@ from rostra.wire.values.text import first_lines
 
 DIFFERS = 2  # exit status
 _SHOWN_MAX = 20
+#: A client agent does not know the Raft index, so it is estimated from the tables that change most often.
+_LISTS = ("catalog/nodes", "catalog/services", "coordinate/nodes", "health/state/warning", "session/list")
+#: For a missing key, Consul reports the index of its last write to any key, and Rostra its minimum index.
+_MISSING_KEY = "kv/rostra-migrate-index-probe"
 
 
 def _cluster(call: Call) -> int:
@@ -47,7 +49,7 @@ def _cluster(call: Call) -> int:
     record = Record(call["record"], [source.address, call.client.get(path("connect", "ca", "roots"))["TrustDomain"]])
     found: dict[Resource[Any, Any], Pass] = {}
     # First, so that every copied object gets a higher index than it has in Consul.
-    index_difference = continue_index(source, call.client, is_preview=call["preview"])
+    index_difference = _continue_index(source, call.client, is_preview=call["preview"])
     # Delete dependencies last. By then, the tokens of a renamed policy link to the new one.
     for resource in [*resources, *(one for one in reversed(resources) if one.is_linked)]:
         with failing(f"Error migrating {resource.name}"):
@@ -72,6 +74,29 @@ def _cluster(call: Call) -> int:
         for line in advice(source, call.client):
             say("", line)
     return DIFFERS if any(one.differ for one in found.values()) else 0
+
+
+def _continue_index(source: Client, target: Client, *, is_preview: bool) -> str:
+    """Raise the target's index above the source's, so that blocking queries and fencing tokens survive a migration.
+
+    Return the difference that remains, or "". Raises Failed.
+    """
+    highest = max(_index_of(source, route) for route in (*_LISTS, _MISSING_KEY))
+    difference = f"Indexes and LockIndex do not continue above Consul's index {highest}"
+    if is_preview:
+        return "" if _index_of(target, _MISSING_KEY) > highest else f"{difference}: a copy raises them"
+    try:
+        target.put(path("rostra", "index"), {"Above": highest})
+    except ApiError as e:
+        return f"{difference}: that needs operator:write, and feature level 6 on this agent and the servers ({e.text})"
+    return ""
+
+
+def _index_of(client: Client, route: str) -> int:
+    reply = client.request("GET", f"/v1/{route}")
+    if reply.status not in (200, 403, 404):  # a token that cannot read everything has its own warning
+        raise ApiError(reply.status, f"cannot read the index of /v1/{route} at {client.address}: {reply.text}")
+    return int(reply.headers.get("X-Consul-Index", 1))
 
 
 def _sync(
