@@ -12,10 +12,10 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from rostra.cli.api import ApiError, Client, path
+from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.migration.client import KeptClient
 from rostra.cli.migration.cluster import resources
-from rostra.cli.migration.cluster.resources import Json, Resource, normalized, normalized_check, query_name
+from rostra.cli.migration.cluster.resources import Resource, normalized, normalized_check, query_name
 from rostra.runtime.migration.policy_fence import fenced, unfenced
 from rostra.wire.methods.migration import COPIED_ID, COPIED_METHOD, COPIER_ACCESSOR, CopyJob
 

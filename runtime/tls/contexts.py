@@ -31,13 +31,11 @@ from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.network.accept import until_readable
 from rostra.runtime.network.names import failed_lookup
 from rostra.runtime.parsing import inputs
-from rostra.runtime.tls.enrolment_ca import JOIN_NAME, LAPSED_S, split_pem
+from rostra.runtime.tls.enrolment_ca import JOIN_NAME, LAPSED_S, NODE_URI, split_pem
 from rostra.runtime.tls.group import GROUP
 from rostra.runtime.tls.transport import Buffers, TlsLayer
 from rostra.wire.conventions.link_routing import PROXY_HEADER_BYTES_MAX, parse_proxy_header
 from rostra.wire.transport.scheduler import get_scheduler
-
-NODE_URI = "rostra://node/"
 
 #: Each handshake costs the loop a millisecond, so few run at once (1,700 agents that reconnect: 13 ms pauses, not 597).
 HANDSHAKES_AT_ONCE = 16

@@ -11,6 +11,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, is_terminal, note, pairs, say
 from rostra.runtime.consul_version import is_called_consul
+from rostra.wire.values.address import host_port
 
 _STATUS = {0: "none", 1: "alive", 2: "leaving", 3: "left", 4: "failed"}
 _TYPE = {"consul": "server", "node": "client"}
@@ -77,8 +78,7 @@ def _tags(member: Member, servers_in: str) -> dict[str, str]:
 
 
 def _address(member: Member) -> str:
-    host = member.get("Addr", "")
-    return f"[{host}]:{member.get('Port', 0)}" if ":" in host else f"{host}:{member.get('Port', 0)}"
+    return host_port(member.get("Addr", ""), member.get("Port", 0))
 
 
 COMMANDS = {

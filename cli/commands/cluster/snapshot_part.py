@@ -10,9 +10,9 @@ import base64
 import difflib
 import json
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from rostra.cli.api import Client, key_path, path
+from rostra.cli.api import Client, Json, key_path, path
 from rostra.cli.api_types import KvEntry
 from rostra.cli.command import Call
 from rostra.cli.commands.service_mesh.config import apply_changes, entry_lines
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 #: The limits of a transaction that agents and servers of every version accept.
 _TRANSACTION_KEYS_MAX = 64
 _TRANSACTION_BYTES_MAX = 500 << 10
-
-Json = dict[str, Any]
 
 
 def restore_keys(call: Call, saved: Tables) -> None:

@@ -146,10 +146,9 @@ def _pem(name: str, hint: str = "") -> bytes:
 
 def _write(files: tuple[str, str], key: EllipticCurvePrivateKey, certificate: bytes) -> None:
     """Write a certificate and its key to new files. Only this user may read the key."""
-    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+    from rostra.runtime.tls.enrolment_ca import private_key_pem
 
-    pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    for path, data, mode in ((files[1], pem, 0o600), (files[0], certificate, 0o644)):
+    for path, data, mode in ((files[1], private_key_pem(key).encode(), 0o600), (files[0], certificate, 0o644)):
         try:
             with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
                 file.write(data)

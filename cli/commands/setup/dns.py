@@ -22,7 +22,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.troubleshooting import explain
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, note, say
-from rostra.wire.values.address import split_host_port
+from rostra.wire.values.address import host_port, split_host_port
 
 #: The timeout for a command to finish.
 RUN_S = 60.0
@@ -106,7 +106,7 @@ class Target(NamedTuple):
 
     @property
     def address(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return host_port(self.host, self.port)
 
     def text_for(self, resolver: str | Resolver) -> str:
         told = RESOLVERS[resolver] if isinstance(resolver, str) else resolver

@@ -25,6 +25,7 @@ from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import despite_output_errors, joined, say
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.parsing.inputs import STDIN, read_secret
+from rostra.wire.values.address import host_port
 
 if TYPE_CHECKING:
     from rostra.agent.config import Config
@@ -89,7 +90,6 @@ def _join_addresses(file: Path, data_dir: Path, servers: list[dict[str, Any]]) -
     If the other configuration files replace the default with that port, their join port is the servers' too.
     """
     from rostra.agent.config import ConfigErrors, load
-    from rostra.wire.values.address import host_port
 
     try:
         config = load([f"-config-dir={file.parent}", f"-data-dir={data_dir}", "-bind=127.0.0.1"])
@@ -289,7 +289,7 @@ def _client_of(call: Call, config: Config) -> Client:
     if host.startswith("unix://"):
         return Client(host)
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    return Client(f"http://[{host}]:{config.http_port}" if ":" in host else f"http://{host}:{config.http_port}")
+    return Client(f"http://{host_port(host, config.http_port)}")
 
 
 def _spawn(file: Path, log: Path | None, *flags: str, detached: bool = False) -> Process:

@@ -12,12 +12,11 @@ from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
+from rostra.cli.api import Json
 from rostra.cli.command import AGENT_FLAGS, FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, diff_line, joined, note, say
 from rostra.runtime.observability.escape import escape
-
-Json = dict[str, Any]
 
 #: The limits on the rows of a preview, and on the characters of a value in a table.
 _CHANGES_MAX = 100

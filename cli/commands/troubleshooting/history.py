@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from rostra.cli.api import Json
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.timeline import LIST
-from rostra.cli.commands.shared.versions import Json, Refused, command_line, counted, quoted, request, show_changes
+from rostra.cli.commands.shared.versions import Refused, command_line, counted, quoted, request, show_changes
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, joined, say
 from rostra.runtime.observability.escape import escape

@@ -8,12 +8,11 @@ from typing import Any, NamedTuple
 from rostra.acl import templates
 from rostra.acl.auth_method import TYPES, read_settings
 from rostra.acl.rules import read_rules
-from rostra.cli.api import ApiError, Client, path
+from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.migration.cluster.resources import (
     BUILT_IN,
     HIDDEN,
     ConfigEntries,
-    Json,
     Keys,
     first_names,
     may_miss,

@@ -16,7 +16,7 @@ from typing import Any, Generic, TypeVar
 
 from rostra.acl.auth_method import SECRETS, TYPES
 from rostra.acl.templates import NAMELESS
-from rostra.cli.api import ApiError, Client, path
+from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.errors import Failed
 from rostra.cli.kv_keys import delete_keys, read_keys, write_key
 from rostra.mesh.entries import GLOBAL, INTENTIONS, KINDS, EntryKey, decode, key_of, title
@@ -27,7 +27,6 @@ from rostra.mesh.unapplied import (
 )
 from rostra.wire.values.text import some_of
 
-Json = dict[str, Any]
 Listed = TypeVar("Listed")  # an object as `listed` returns it
 Value = TypeVar("Value")  # its normalized value
 

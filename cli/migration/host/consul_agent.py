@@ -15,9 +15,9 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from rostra.cli.api import Client, path
+from rostra.cli.api import Client, Json, path
 from rostra.cli.errors import Failed
-from rostra.cli.migration.host.consul_host import ConsulHost, Json, sidecar_in
+from rostra.cli.migration.host.consul_host import ConsulHost, sidecar_in
 from rostra.cli.output import joined
 from rostra.runtime.parsing.inputs import read_text
 from rostra.wire.values.address import host_port

@@ -6,16 +6,15 @@ import json
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from rostra.cli.api import ApiError, Client, path
+from rostra.cli.api import ApiError, Client, Json, path
 from rostra.runtime.parsing.inputs import read_json
 
 if TYPE_CHECKING:
     from rostra.agent.config.as_written import ConfigFiles
     from rostra.agent.settings.table import Definition
 
-Json = dict[str, Any]
 
 CONFIG_DIR = "/etc/consul.d"
 _ANONYMOUS = "00000000-0000-0000-0000-000000000002"

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rostra.cli.api import ApiError, Client, path
+from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.errors import Failed
-from rostra.cli.migration.host.consul_host import ConsulHost, Json, sidecar_in
+from rostra.cli.migration.host.consul_host import ConsulHost, sidecar_in
 
 _COPY_FIRST = (
     "Copy the tokens with `rostra migrate cluster`, run this command without -take-over, reload Rostra's agent, and try"

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from rostra.cli.migration.host.consul_host import ConsulHost, Json, agent_tokens, revealed
+from rostra.cli.api import Json
+from rostra.cli.migration.host.consul_host import ConsulHost, agent_tokens, revealed
 
 if TYPE_CHECKING:
     from rostra.agent.config.as_written import ConfigFiles

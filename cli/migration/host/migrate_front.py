@@ -9,12 +9,12 @@ import ipaddress
 import socket
 from functools import partial
 
-from rostra.cli.api import Client, path
+from rostra.cli.api import Client, Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.firewall import migrate_redirect as network
 from rostra.cli.migration.host.consul_agent import write
-from rostra.cli.migration.host.consul_host import ConsulHost, Json
+from rostra.cli.migration.host.consul_host import ConsulHost
 from rostra.cli.migration.host.migrate_drain import close_direct_connections, direct_connections, require_closable
 from rostra.cli.migration.host.migrate_grpc import GRPC
 from rostra.cli.migration.host.migrate_host import settings_only

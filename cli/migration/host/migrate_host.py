@@ -8,11 +8,11 @@ from contextlib import suppress
 from copy import deepcopy
 from typing import TYPE_CHECKING, NamedTuple
 
-from rostra.cli.api import ApiError, Client, path
+from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.errors import failing
 from rostra.cli.migration.host import consul_settings
 from rostra.cli.migration.host.consul_agent import Taken, defined_besides, definitions
-from rostra.cli.migration.host.consul_host import CONFIG_DIR, ConsulHost, Json
+from rostra.cli.migration.host.consul_host import CONFIG_DIR, ConsulHost
 from rostra.cli.migration.host.consul_registrations import Registration, take_registrations
 from rostra.cli.migration.migrate_consul_api import setting_for
 from rostra.runtime.migration.front import is_consul

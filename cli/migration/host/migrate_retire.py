@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import os
 
-from rostra.cli.api import Client, path
+from rostra.cli.api import Client, Json, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.firewall import migrate_redirect as network
 from rostra.cli.migration.host.consul_agent import write
-from rostra.cli.migration.host.consul_host import Json
 from rostra.cli.migration.host.consul_registrations import register
 from rostra.cli.migration.host.migrate_grpc import require_moved_proxies
 from rostra.cli.migration.host.migrate_host import HostPlan, plan_host

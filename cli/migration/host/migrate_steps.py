@@ -6,10 +6,9 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from rostra.cli.api import ApiError, Client, path
+from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.command import Call, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.migration.host.consul_host import Json
 from rostra.runtime.migration.front import Port, is_consul
 
 STOP_S = 60.0
