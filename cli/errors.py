@@ -39,5 +39,14 @@ def failing(doing: str, status: int = 1) -> Iterator[None]:
         raise Failed(f"{doing}: {e}", status) from e
 
 
+@contextmanager
+def failing_on_os_error(what: str = "") -> Iterator[None]:
+    """Turn an OSError in the block into the failure `what: reason`. By default, `what` is the error's file name."""
+    try:
+        yield
+    except OSError as e:
+        raise Failed(f"{what or e.filename}: {e.strerror}") from None
+
+
 class HelpWanted(Exception):
     """-h, -help or --help was given."""

@@ -21,7 +21,7 @@ from rostra.cli.api import Json, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.commands.cluster.recovery_key import KEY_FLAG, read_key
 from rostra.cli.commands.cluster.snapshot_agent import run
-from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.errors import Failed, UsageError, failing, failing_on_os_error
 from rostra.cli.output import as_json, columns, note, progress, say, wide_columns
 from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.wire.conventions.site_changes import describe
@@ -286,15 +286,10 @@ def _file(call: Call) -> str:
     return call.args[0]
 
 
-@contextmanager
-def _opened(call: Call) -> Iterator[IO[bytes]]:
+def _opened(call: Call) -> IO[bytes]:
     name = _file(call)
-    try:
-        file = open(name, "rb")  # noqa: SIM115
-    except OSError as e:
-        raise Failed(f"Error opening snapshot file: {name}: {e.strerror}") from None
-    with file:
-        yield file
+    with failing_on_os_error(f"Error opening snapshot file: {name}"):
+        return open(name, "rb")
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from rostra.cli.command import Call, Command, Flag
-from rostra.cli.errors import Failed
+from rostra.cli.errors import Failed, failing_on_os_error
 from rostra.cli.help import help_text
 from rostra.cli.output import block, joined, say
 
@@ -155,11 +155,9 @@ def _read(file: Path) -> str:
 
 def _write(file: Path, text: str) -> None:
     """Overwrite a file in place, which preserves a symlink, the owner and the mode."""
-    try:
+    with failing_on_os_error(f"cannot write {file}"):
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text, errors="surrogateescape")
-    except OSError as e:
-        raise Failed(f"cannot write {file}: {e.strerror}") from None
 
 
 COMMANDS = {

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from rostra.cli.api import ApiError, is_port, path
 from rostra.cli.command import Call, Command, Flag, unsupported
-from rostra.cli.errors import Failed, failing
+from rostra.cli.errors import Failed, failing, failing_on_os_error
 from rostra.cli.output import note
 from rostra.runtime.clients.client_settings import read_token_file
 
@@ -32,10 +32,8 @@ def _login(call: Call) -> None:
             raise ApiError(e.code, e.text, _hint(e.text, is_oidc)) from None
         from rostra.runtime.storage.files import write_durably
 
-        try:
+        with failing_on_os_error(f"cannot write {call['token-sink-file']}"):
             write_durably(Path(call["token-sink-file"]), secret.encode())
-        except OSError as e:
-            raise Failed(f"cannot write {call['token-sink-file']}: {e.strerror}") from None
 
 
 def _hint(error: str, is_oidc: bool) -> str:

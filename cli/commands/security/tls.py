@@ -11,7 +11,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from rostra.cli.command import Call, Command, Flag
-from rostra.cli.errors import Failed, UsageError
+from rostra.cli.errors import Failed, UsageError, failing_on_os_error
 from rostra.cli.output import say
 from rostra.runtime.parsing.inputs import STDIN, InputError, read_bytes, read_pem, read_text
 
@@ -149,11 +149,8 @@ def _write(files: tuple[str, str], key: EllipticCurvePrivateKey, certificate: by
     from rostra.runtime.tls.enrolment_ca import private_key_pem
 
     for path, data, mode in ((files[1], private_key_pem(key).encode(), 0o600), (files[0], certificate, 0o644)):
-        try:
-            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-                file.write(data)
-        except OSError as e:
-            raise Failed(f"{path}: {e.strerror}") from None
+        with failing_on_os_error(path), open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            file.write(data)
     for path in files:
         say(f"==> Saved {path}")
 

@@ -17,7 +17,7 @@ from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.service_mesh.intention_check import default_allows, federated_origins
 from rostra.cli.entry_files import in_cluster, read_cluster, read_files
-from rostra.cli.errors import Failed, UsageError
+from rostra.cli.errors import Failed, UsageError, failing_on_os_error
 from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say
 from rostra.cli.times import api_time, period
 from rostra.mesh import replay
@@ -275,12 +275,10 @@ def _write_entry(entry: Json, directory: str) -> None:
     if not directory:
         return say(text)
     name = os.path.join(directory, f"intentions-{quote(entry['Name'], '')}.json")
-    try:
+    with failing_on_os_error(name):
         os.makedirs(directory, exist_ok=True)
         with open(name, "w", encoding="utf-8") as file:
             file.write(f"{text}\n")
-    except OSError as error:
-        raise Failed(f"{name}: {error.strerror}") from None
     return say(name)
 
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.commands.cluster.recovery_key import create_key
-from rostra.cli.errors import Failed, UsageError
+from rostra.cli.errors import Failed, UsageError, failing_on_os_error
 from rostra.cli.output import despite_output_errors, joined, say
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.parsing.inputs import STDIN, read_secret
@@ -324,14 +324,12 @@ def _last_lines(log: Path) -> list[str]:
 
 
 def _save_secret(file: Path, secret: str) -> None:
-    try:
+    with failing_on_os_error(str(file)):
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as out:
             out.write(secret + "\n")
             out.flush()
             os.fsync(out.fileno())
-    except OSError as e:
-        raise Failed(f"{file}: {e.strerror}") from None
 
 
 def _run_in_foreground(agent: Process) -> int:
@@ -357,13 +355,11 @@ def _write(file: Path, call: Call, data_dir: Path, node: str, datacenter: str, *
         lines.append(RECONNECT_TIMEOUT)
     lines += [OFFLINE_START, PROXY]
     acl = '\nacl {\n  enabled = true\n  default_policy = "deny"\n  enable_token_persistence = true\n}\n'
-    try:
+    with failing_on_os_error():
         file.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
         data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o640), "w") as out:
             out.write("# Made by rostra init.\n" + "\n".join(lines) + acl)
-    except OSError as e:
-        raise Failed(f"{e.filename}: {e.strerror}") from None
 
 
 COMMANDS = {

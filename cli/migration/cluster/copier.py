@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Generic, NamedTuple
 
 from rostra.cli.api import ApiError
-from rostra.cli.errors import Failed
+from rostra.cli.errors import Failed, failing_on_os_error
 from rostra.cli.migration.cluster.resources import Listed, Resource, Value, each, may_miss
 from rostra.cli.output import progress
 from rostra.runtime.parsing.inputs import read_json
@@ -67,11 +67,9 @@ class Record:
     def save(self) -> None:
         from rostra.runtime.storage.files import write_if_changed
 
-        try:
-            if self._file:
+        if self._file:
+            with failing_on_os_error(f"-record: {self._file}"):
                 write_if_changed(Path(self._file), json.dumps({"sides": self._sides, "copied": self.of}).encode())
-        except OSError as e:
-            raise Failed(f"-record: {self._file}: {e.strerror}") from None
 
 
 def digest(value: object) -> str:

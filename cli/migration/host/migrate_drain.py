@@ -12,7 +12,7 @@ import ipaddress
 import time
 from collections.abc import Sequence
 
-from rostra.cli.errors import Failed
+from rostra.cli.errors import Failed, failing_on_os_error
 from rostra.cli.firewall import kernel_sockets
 from rostra.cli.firewall.migrate_redirect import run
 from rostra.runtime.migration.front import RELAY_NETWORK, Port
@@ -77,10 +77,8 @@ def close_broken_connections(ports: Sequence[Port]) -> int:
     at_servers = " or ".join(f"sport = :{number}" for port in ports for number in port[2:])
     served = {split_host_port(line.split()[4])[1] for line in run("ss", "-Htna", at_servers).splitlines()}
     broken = [ends for ends in clients if _is_local(*ends) and split_host_port(ends[0])[1] not in served]
-    try:
+    with failing_on_os_error("cannot close the connections that have lost their server"):
         return sum(_reset_if_silent(ends, DRAIN_S) for ends in broken)
-    except OSError as error:
-        raise Failed(f"cannot close the connections that have lost their server: {error.strerror}") from None
 
 
 def _is_local(client: str, server: str) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rostra.cli.command import Call, Command, Flag
-from rostra.cli.errors import Failed
+from rostra.cli.errors import Failed, failing_on_os_error
 from rostra.cli.firewall import migrate_redirect as network
 from rostra.cli.migration.host.consul_host import CONFIG_DIR
 from rostra.cli.migration.host.migrate_steps import AS_ROOT, PREVIEW, UNCHANGED, host_status, needing_redirect, run_step
@@ -38,10 +38,8 @@ def _own_ports(call: Call) -> None:
     if not file.parent.is_dir():
         raise Failed(f"{file.parent} is not a directory: give Consul's -config-dir with -from-config")
     ports = [Port(*port) for port in status["Ports"]]
-    try:
+    with failing_on_os_error(f"cannot change {file}"):
         (_give_back if call["undo"] else _take)(call, file, ports, bool(status.get("MovedPorts")))
-    except OSError as error:
-        raise Failed(f"cannot change {file}: {error.strerror}") from None
 
 
 def _take(call: Call, file: Path, ports: list[Port], has_moved: bool) -> None:
