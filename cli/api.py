@@ -19,7 +19,7 @@ from typing import IO, Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 from rostra.cli.errors import Failed
-from rostra.cli.output import joined, note, tabbed
+from rostra.cli.output import joined, note, tabbed, warn
 from rostra.runtime.clients.client_settings import address_from, choose_token, tls_context
 from rostra.runtime.parsing.inputs import InputError, clean_secret
 from rostra.wire.values.address import split_host_port
@@ -60,9 +60,12 @@ class HttpReply(NamedTuple):
         """Return the agent's warnings about a configuration entry or intention that it has written."""
         return list(json.loads(self.headers.get("X-Rostra-Warnings", "[]")))
 
+    def note_warning(self) -> None:
+        if self.warning:
+            warn(self.warning)
+
     def note_warnings(self) -> None:
-        for warning in self.warnings:
-            note(f"Warning: {warning}")
+        warn(*self.warnings)
 
 
 class ApiError(Failed):
@@ -169,7 +172,7 @@ class Client:
             data = json.dumps(body).encode()
         answer = self._check_status(self.request(method, path, query, data))
         if self.datacenter and 'parameter "dc"' in answer.headers.get("X-Rostra-Warning", ""):
-            note(f"Warning: -datacenter={self.datacenter} was ignored, because this command changes only its own agent")
+            warn(f"-datacenter={self.datacenter} was ignored, because this command changes only its own agent")
         return answer
 
     def is_for_other_datacenter(self) -> bool:
@@ -277,14 +280,14 @@ class Client:
                 self._noted_datacenters.add((header, name))
                 if self.notes_datacenters and (header, name) not in noted:
                     state = f"is as last known {age_s} s ago" if age_s else "is missing"
-                    note(f"Warning: datacenter {name} {state}" + (": " + _ESCAPE.sub(r"\1", reason) if reason else ""))
+                    warn(f"datacenter {name} {state}" + (": " + _ESCAPE.sub(r"\1", reason) if reason else ""))
 
     def _notice_replication(self, response: HTTPResponse) -> None:
         """Print the warning that a write has not reached a secondary, unless it repeats the previous one."""
         warning = response.getheader(_REPLICATION_WARNING)
         if warning and warning != self._replication_warning:
             self._replication_warning = warning
-            note(f"Warning: {warning}")
+            warn(warning)
 
     def _check_status(self, answer: HttpReply) -> HttpReply:
         if answer.status // 100 != 2:
@@ -372,7 +375,7 @@ def client_for(flags: Mapping[str, Any]) -> Client:
     except InputError as e:
         raise Failed(str(e)) from None
     if token.warning:
-        note(f"Warning: {token.warning}")
+        warn(token.warning)
     tls = {
         "ca_file": flags["ca-file"] or os.environ.get("CONSUL_CACERT", ""),
         "ca_path": flags["ca-path"] or os.environ.get("CONSUL_CAPATH", ""),

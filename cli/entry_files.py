@@ -10,7 +10,7 @@ from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Flag
 from rostra.cli.entry_directories import NO_YAML, files_in, is_yaml, unreadable_entries
 from rostra.cli.errors import Failed, UsageError
-from rostra.cli.output import joined, note
+from rostra.cli.output import joined, warn
 from rostra.mesh.entries import EntryKey, decode, key_of, title
 from rostra.mesh.fields import ERRORS_MAX, Cursor, Decoder, Json, Path, dotted, folded
 from rostra.mesh.graph import contradictions_among
@@ -102,7 +102,7 @@ def read_files(
     found = Files({}, [], skipped)
     for name, skipped_file in skipped.items():
         if warns_of_unreadable or not skipped_file.defines:
-            note(f"Warning: {name} {skipped_file.message}")
+            warn(f"{name} {skipped_file.message}")
     for name in read:
         try:
             document = parse_hcl(read_text(name, _FILE_CHARS_MAX), name)
@@ -118,7 +118,7 @@ def read_files(
             faults = errors_of_new_write(entry, stored(entry))
         one = Written(entry, document)
         for field in ignored[:ERRORS_MAX]:
-            note(f'Warning: {one.where(field)}: unknown field "{dotted(field)}" is empty and was ignored')
+            warn(f'{one.where(field)}: unknown field "{dotted(field)}" is empty and was ignored')
         problems = [(one.where(fault.path), str(fault)) for fault in faults]
         problems += [(document.where(block, key), f"{key} is given twice") for block, key in document.repeated]
         if not problems and (first := found.written.setdefault(key_of(entry), one)) is not one:
@@ -185,7 +185,7 @@ def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Js
         if not wanted:
             if call["prune"] and owner in map(owner_of, present.values()):
                 raise Failed(f"{no_entries(call)}; to delete all of this owner's entries, use -prune -force")
-            note(f"Warning: {no_entries(call)}")
+            warn(no_entries(call))
         for entry in (present[key] for key in wanted if owner and key in present):
             if owner_of(entry) not in ("", owner):
                 raise Failed(
@@ -200,8 +200,8 @@ def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Js
             else entry
         )
         if entry_owner != owner and after[key] != present[key]:
-            note(
-                f'Warning: {title(entry)} belongs to "{entry_owner}", whose next apply may undo this change:'
+            warn(
+                f'{title(entry)} belongs to "{entry_owner}", whose next apply may undo this change:'
                 " if that is you, give it as -owner"
             )
     return after

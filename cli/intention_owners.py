@@ -9,7 +9,7 @@ from typing import Any
 from rostra.acl.intention import qualified
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.entry_files import OWNER
-from rostra.cli.output import note
+from rostra.cli.output import warn
 from rostra.mesh.entries import INTENTIONS
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.intentions import intentions_of
@@ -57,8 +57,8 @@ def warn_of_marked_sources(client: Client, entries: Mapping[str, Json | None]) -
 
 def _warn(intention: Row, owner: str) -> None:
     source = qualified(intention.get("SourcePeer") or "", intention["SourceName"])
-    note(
-        f'Warning: {source} => {intention["DestinationName"]} belongs to "{owner}", whose next run may undo this'
+    warn(
+        f'{source} => {intention["DestinationName"]} belongs to "{owner}", whose next run may undo this'
         " change: make the change in its inventory or files too"
     )
 

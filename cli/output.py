@@ -168,6 +168,12 @@ def note(*lines: str) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())
 
 
+def warn(*warnings: str) -> None:
+    """Print each warning to stderr, as a line that starts with `Warning:`. Without arguments, print nothing."""
+    for warning in warnings:
+        note(f"Warning: {warning}")
+
+
 def say_raw(data: bytes) -> None:
     """Write bytes to stdout without escaping. Use this only for a value that the user has requested by its key."""
     flush()
@@ -239,7 +245,7 @@ def despite_output_errors() -> Iterator[None]:
     finally:
         flush()
         if errors and isinstance(errors[0], BrokenPipeError):
-            note("Warning: stdout was closed, so the rest of the output was discarded, including any token in it.")
+            warn("stdout was closed, so the rest of the output was discarded, including any token in it.")
         _deferred = None
     if errors and not isinstance(errors[0], BrokenPipeError):
         raise _output_error(errors[0])

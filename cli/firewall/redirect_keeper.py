@@ -17,7 +17,7 @@ from rostra.cli.firewall.firewall_watch import CHECK_EVERY_S, keep
 from rostra.cli.firewall.migrate_redirect import run
 from rostra.cli.firewall.redirect_bypass import bypassing
 from rostra.cli.firewall.redirect_rules import nft_path, settings_of
-from rostra.cli.output import note
+from rostra.cli.output import note, warn
 from rostra.runtime.network.redirects import loaded_rules
 from rostra.runtime.parsing import inputs
 
@@ -36,7 +36,7 @@ def spare_open_connections(rules: Path) -> None:
     except (OSError, Failed, inputs.InputError) as error:
         obstacle = str(error)
     if obstacle:
-        note(f"Warning: connections that bypass the proxy during a firewall reload will stay open: {obstacle}")
+        warn(f"connections that bypass the proxy during a firewall reload will stay open: {obstacle}")
 
 
 def _bypassing(rules: Path) -> set[str]:

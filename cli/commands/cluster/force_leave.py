@@ -5,7 +5,6 @@ from __future__ import annotations
 from rostra.cli.api import path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import note
 
 
 def _force_leave(call: Call) -> None:
@@ -14,8 +13,7 @@ def _force_leave(call: Call) -> None:
     with failing("Error force leaving"):
         query = {flag: "1" for flag in ("prune", "wan") if call[flag]}
         answer = call.client.put(path("agent", "force-leave", call.args[0]), query=query or None)
-    if answer.warning:
-        note(f"Warning: {answer.warning}")
+    answer.note_warning()
 
 
 COMMANDS = {

@@ -11,7 +11,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.host_denies import WITHOUT_SERVERS
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.outage import without_servers
-from rostra.cli.output import columns, note, say
+from rostra.cli.output import columns, say, warn
 from rostra.wire.conventions.site_changes import SiteChanges, describe, to_json
 
 #: Above the agent's limit for a promotion or a comparison with the primary.
@@ -31,8 +31,7 @@ def _promote(call: Call) -> int:
     if call.print_if_json(result):
         return 0 if result["Done"] else 2
     previous = result["Previous"]
-    for warning in result["Warnings"]:
-        note(f"Warning: {warning}")
+    warn(*result["Warnings"])
     for line in describe(result.get("Sites", ()), is_done=result["Done"]):
         say(line)
     if not result["Done"]:
@@ -88,8 +87,7 @@ def _block(call: Call) -> None:
     with failing("Error blocking"), without_servers(WITHOUT_SERVERS):
         is_new = call.client.decoded(call.client.put(where, None, query))
     say(f"{what} {'is now' if is_new else 'was already'} blocked in this datacenter only.")
-    for warning in list_warnings(*call.args):
-        note(f"Warning: {warning}")
+    warn(*list_warnings(*call.args))
 
 
 def _unblock(call: Call) -> None:

@@ -9,7 +9,7 @@ from rostra.cli.api import ApiError, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.cluster import cluster_ca, health_guard
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns, joined, note, say
+from rostra.cli.output import columns, joined, note, say, warn
 
 _RAFT = path("operator", "raft", "configuration")
 _PEER = path("operator", "raft", "peer")
@@ -257,8 +257,8 @@ def _revoke(call: Call) -> None:
         report = call.client.decoded(reply)
     if not isinstance(report, dict):
         say(f"{name} is disconnected, and its key is revoked.")
-        note(
-            "Warning: an older agent or server may have left tokens valid. Check `rostra acl token list`,"
+        warn(
+            "an older agent or server may have left tokens valid. Check `rostra acl token list`,"
             " or run this command again after the upgrade."
         )
         return

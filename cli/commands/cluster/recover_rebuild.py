@@ -23,7 +23,7 @@ from rostra.cli.commands.cluster.recovery_key import KEY_FLAG
 from rostra.cli.commands.cluster.snapshot import opened_with_key
 from rostra.cli.commands.setup.init import FILE_NAME, OFFLINE_START, start_in_background
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.output import despite_output_errors, joined, note, say
+from rostra.cli.output import despite_output_errors, joined, note, say, warn
 from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.parsing.inputs import read_secret
@@ -160,7 +160,7 @@ def _show_next_steps(call: Call, still_valid: Sequence[str]) -> None:
 
 def _warn_of_new_address(config: Config, rebuild: Rebuild) -> None:
     if _address(config) not in (addresses := [lost.address for lost in rebuild.lost]):
-        note(f"Warning: the lost servers had other addresses ({', '.join(addresses)}). Clients reconnect only when an")
+        warn(f"the lost servers had other addresses ({', '.join(addresses)}). Clients reconnect only when an")
         note(
             "entry in their retry_join leads to a new server; otherwise change it, and send each client's agent SIGHUP."
         )
@@ -268,7 +268,7 @@ def _compare_with_linked_sites(rebuild: Rebuild, *, force: bool) -> list[str]:
     if findings.primary:
         return [f"It follows {findings.primary}, and has that datacenter's current ACLs, entries and intentions."]
     for name, reason in sorted(findings.unreached.items()):
-        note(f"Warning: cannot compare the snapshot with {name} ({reason}).")
+        warn(f"cannot compare the snapshot with {name} ({reason}).")
     if not findings.needs_force:
         return []
     if not findings.sites:

@@ -22,7 +22,7 @@ from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.commands.cluster.recovery_key import KEY_FLAG, read_key
 from rostra.cli.commands.cluster.snapshot_agent import run
 from rostra.cli.errors import Failed, UsageError, failing, failing_on_os_error
-from rostra.cli.output import as_json, columns, note, progress, say, wide_columns
+from rostra.cli.output import as_json, columns, note, progress, say, warn, wide_columns
 from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.wire.conventions.site_changes import describe
 from rostra.wire.errors import RostraError
@@ -47,7 +47,7 @@ def _save(call: Call) -> None:
     if saved.recovery is not None:
         note(f"Recovery key {saved.recovery.key_id} can rebuild the cluster from this snapshot.")
     elif not saved.tables.roots.rows:
-        note("Warning: this snapshot does not include the CAs, so the cluster cannot be rebuilt from it.")
+        warn("this snapshot does not include the CAs, so the cluster cannot be rebuilt from it.")
         note("Create a recovery key, then save again: rostra recovery-key create FILE")
 
 
@@ -191,7 +191,7 @@ def _compare_at_servers(call: Call, file: IO[bytes]) -> Any:
     try:
         return _upload_for_preview(call, file)
     except Failed as e:
-        note(f"Warning: cannot list the changes by datacenter: {e.message}")
+        warn(f"cannot list the changes by datacenter: {e.message}")
         return {}
 
 

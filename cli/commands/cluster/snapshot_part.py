@@ -158,8 +158,7 @@ def restore_policy(call: Call, saved: Tables) -> None:
         with failing("Error restoring the policy"):
             reply = call.client.put(where, wanted, {"cas": current["ModifyIndex"] if current else 0})
         say(f"Restored policy {row.name}")
-        if reply.warning:
-            note(f"Warning: {reply.warning}")
+        reply.note_warning()
 
 
 def _policy_lines(policy: Json) -> list[str]:

@@ -12,7 +12,7 @@ from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag, always
 from rostra.cli.commands.shared import versions
 from rostra.cli.errors import Failed, failing
 from rostra.cli.kv_keys import delete_keys, explain_closed_lock, list_keys, read_keys, write_key
-from rostra.cli.output import is_terminal, joined, note, progress, say, say_raw, tabbed, tabbed_json, wide_columns
+from rostra.cli.output import is_terminal, joined, progress, say, say_raw, tabbed, tabbed_json, warn, wide_columns
 
 #: How much `kv put` reads at most. The agent has its own limit, `limits.kv_max_value_size`.
 VALUE_BYTES_MAX = 16 << 20
@@ -58,7 +58,7 @@ def _details(row: Mapping[str, object], value: str) -> str:
 
 def _warn_of_unchecked_index(call: Call) -> None:
     if call["modify-index"] is not None and not call["cas"]:
-        note("Warning: -modify-index is not checked without -cas")
+        warn("-modify-index is not checked without -cas")
 
 
 def _put(call: Call) -> None:

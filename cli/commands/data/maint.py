@@ -8,7 +8,7 @@ from rostra.cli.commands.shared.local_agent import SOCKET_FLAG, as_root
 from rostra.cli.commands.shared.serving import unattached_proxies
 from rostra.cli.errors import Failed, failing
 from rostra.cli.outage import without_servers
-from rostra.cli.output import note, say
+from rostra.cli.output import say, warn
 
 _NODE_CHECK = "_node_maintenance"
 _SERVICE_CHECK = "_service_maintenance:"
@@ -35,10 +35,9 @@ def _maint(call: Call) -> None:
     where = path("agent", "service", "maintenance", service) if service else path("agent", "maintenance")
     with failing(f"Error {doing} {what} maintenance"), without_servers(_ADVICE):
         reply = call.client.put(where, query=query)
-    if reply.warning:
-        note(f"Warning: {reply.warning}")
-    for text in unattached_proxies(call, service) if service and enable else ():
-        note(f"Warning: {text}")
+    reply.note_warning()
+    if service and enable:
+        warn(*unattached_proxies(call, service))
     if call.print_if_json({"Enabled": enable, "Service": service}):
         return
     say(f"{what.capitalize()} maintenance is now {done}" + (f' for "{service}"' if service else ""))

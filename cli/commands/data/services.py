@@ -12,7 +12,7 @@ from urllib.parse import unquote
 from rostra.cli.api import ApiError, is_port, path
 from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns, joined, note, say
+from rostra.cli.output import columns, joined, note, say, warn
 from rostra.wire.values.address import split_host_port
 
 #: Flags that set an API field directly.
@@ -37,7 +37,7 @@ def _register(call: Call) -> None:
         node = unquote(done.headers.get("X-Rostra-Node", ""))
         done.note_warnings()
         if reason := done.headers.get("X-Rostra-Sync-Error"):
-            note(f"Warning: {service['Name']} is not in the catalog yet, and the agent keeps trying: {reason}")
+            warn(f"{service['Name']} is not in the catalog yet, and the agent keeps trying: {reason}")
         outcome, _, accessor = done.headers.get("X-Rostra-Token", "").partition(" ")
         if accessor and reason and "'mesh:write'" in reason:
             note("-create-token does not grant mesh:write. Run these commands, then register the service again:")
@@ -111,9 +111,9 @@ def _deregister(call: Call) -> None:
                 raise Failed("this agent has no service with that ID; /v1/agent/services lists its services")
             done = call.client.put(path("agent", "service", "deregister", service_id))
         if reason := done.headers.get("X-Rostra-Sync-Error"):
-            note(f"Warning: {service_id} is still in the catalog, and the agent keeps trying to remove it: {reason}")
+            warn(f"{service_id} is still in the catalog, and the agent keeps trying to remove it: {reason}")
         if "not stored" in done.warning:
-            note(f"Warning: {done.warning}")
+            warn(done.warning)
         say(f"Deregistered service: {service_id}")
 
 

@@ -6,14 +6,14 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
-from rostra.cli.api import ApiError, HttpReply, Json, path
+from rostra.cli.api import ApiError, Json, path
 from rostra.cli.arguments import text_argument
 from rostra.cli.command import FORMAT, Call, Command, Flag, always, unsupported
 from rostra.cli.commands.security import auth_method
 from rostra.cli.commands.security.templated_policies import read_templated_policies
 from rostra.cli.commands.shared import versions
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.output import block, columns, note, say, tabbed_json
+from rostra.cli.output import block, columns, note, say, tabbed_json, warn
 from rostra.runtime.parsing.inputs import STDIN, clean_secret, read_secret, read_text
 
 #: The ID field of each kind of ACL object.
@@ -141,7 +141,7 @@ def _read(call: Call, kind: str) -> None:
 def _delete(call: Call, kind: str) -> None:
     found = _id(call, kind)
     with failing(f"Error deleting {kind} {found!r}"):
-        _warn(call.client.put(path("acl", kind, found), method="DELETE"))
+        call.client.put(path("acl", kind, found), method="DELETE").note_warning()
     say(f"{kind.capitalize()} {found!r} deleted successfully".replace("'", '"'))
 
 
@@ -195,7 +195,7 @@ def _templated_policies(templates: list[str], variables: list[str]) -> list[Json
     names = [_variable(one) for one in variables]
     found = []
     if len(templates) == 1 and len(names) > 1:
-        note(f"Warning: -var is repeated for one templated policy; name:{names[-1]} applies")
+        warn(f"-var is repeated for one templated policy; name:{names[-1]} applies")
         del names[:-1]
     has_spare = len(names) > sum(one.partition(":")[0] not in NAMELESS for one in templates)
     for template in templates:
@@ -270,7 +270,7 @@ def _update(call: Call, kind: str) -> None:
         new = _written(call, path("acl", kind, found), {**kept, **given})
         _show(call, kind, new)
     if removed := list(_removed(old, new)):
-        note(f"Warning: removed from the {kind}: {', '.join(removed)}")
+        warn(f"removed from the {kind}: {', '.join(removed)}")
         if kind == "token" and not call["no-merge"] and not merged:
             note("To add to a list instead of replacing it, use -append-policy-name or another -append-… flag.")
 
@@ -329,13 +329,8 @@ def _merge(old: list[Json], new: list[Json]) -> list[Json]:
 
 def _written(call: Call, where: str, body: Json) -> Json:
     answer = call.client.put(where, {name: value for name, value in body.items() if value != []})
-    _warn(answer)
+    answer.note_warning()
     return dict(json.loads(answer.body))
-
-
-def _warn(answer: HttpReply) -> None:
-    if warning := answer.warning:
-        note(f"Warning: {warning}")
 
 
 def _clone(call: Call, kind: str) -> None:

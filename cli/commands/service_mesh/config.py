@@ -14,7 +14,7 @@ from rostra.cli.commands.shared import versions
 from rostra.cli.entry_files import OWNERSHIP, applied, in_cluster, no_entries, read_cluster, read_files, spare_skipped
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.intention_owners import warn_of_marked_sources
-from rostra.cli.output import as_json, columns, diff_line, joined, note, say
+from rostra.cli.output import as_json, columns, diff_line, joined, say, warn
 from rostra.mesh.entries import INTENTIONS, KINDS, EntryKey, kind_named, schema, show, title
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions_among
@@ -34,8 +34,7 @@ def _write(call: Call) -> None:
     if answer.text != "true":
         raise Failed(f"Config entry not updated: {title(entry)}: its ModifyIndex does not match -modify-index")
     say(f"Config entry written: {title(entry)}")
-    for warning in answer.warnings:
-        note(f"Warning: {warning}")
+    answer.note_warnings()
 
 
 def _read(call: Call) -> None:
@@ -73,10 +72,10 @@ def _validate(call: Call) -> None:
     if not entries:
         if any(one.defines for one in files.skipped.values()):
             raise Failed(no_entries(call))
-        note(f"Warning: {no_entries(call)}")
+        warn(no_entries(call))
     for written in files.written.values():
         for warning in entry_warnings(written.entry, entries.get):
-            note(f"Warning: {written.where(warning.path)}: {warning}")
+            warn(f"{written.where(warning.path)}: {warning}")
     if call["complete"] and (problems := contradictions_among(entries)):
         raise Failed(joined(dict.fromkeys(map(str, problems))))
     say(f"Valid entries: {len(entries)}")
@@ -104,8 +103,7 @@ def apply_changes(call: Call, changes: Json, *, failure: str = "Error applying t
     if not response["Applied"]:
         raise Failed("Nothing was changed: one of these entries was modified in the meantime. Run the command again")
     say(f"Applied: {len(changes['Write'])} written, {len(changes['Delete'])} deleted")
-    for warning in response["Warnings"]:
-        note(f"Warning: {warning}")
+    warn(*response["Warnings"])
 
 
 def _send(call: Call, method: str, where: str, body: Json | None, query: Query | None = None) -> HttpReply:
@@ -149,8 +147,7 @@ def _changes(call: Call) -> tuple[Json, str]:
     if not call.print_if_json(diffs):
         say(*([diff_line(line) for diff in diffs for line in diff["Diff"]] or ["No changes"]))
     for key in sorted(key for key in present if key[0] == INTENTIONS):
-        for warning in _ended_denies(present[key], after.get(key)):
-            note(f"Warning: {warning}")
+        warn(*_ended_denies(present[key], after.get(key)))
     changed = [(diff["Kind"], diff["Name"]) for diff in diffs if diff["Kind"] == INTENTIONS]
     with failing("Error reading the owners of intentions"):
         warn_of_marked_sources(call.client, {key[1]: after.get(key) for key in changed})

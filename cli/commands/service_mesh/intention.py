@@ -21,7 +21,7 @@ from rostra.cli.commands.shared import host_denies, versions
 from rostra.cli.errors import Failed, failing
 from rostra.cli.intention_owners import owners, warn_of_owner
 from rostra.cli.outage import without_servers
-from rostra.cli.output import columns, note, paint, say
+from rostra.cli.output import columns, note, paint, say, warn
 from rostra.runtime.parsing.inputs import InputError, parse_json, read_text
 
 _LIST = path("connect", "intentions")
@@ -159,9 +159,7 @@ def _delete(call: Call) -> None:
 def _warn_of_local_deny(found: Mapping[str, Any] | None) -> None:
     if found and is_local_deny(found.get("Action", ""), found.get("Meta")):
         deny = found["Meta"][LOCAL_DENY]
-        note(
-            f"Warning: the local deny {deny} applies in this datacenter until you remove it with `rostra link unblock`"
-        )
+        warn(f"the local deny {deny} applies in this datacenter until you remove it with `rostra link unblock`")
 
 
 def _list(call: Call) -> None:

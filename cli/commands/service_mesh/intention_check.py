@@ -26,7 +26,7 @@ from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import Finding, report
 from rostra.cli.jwt_check import Judgement, judge
 from rostra.cli.outage import without_servers
-from rostra.cli.output import note, paint, say
+from rostra.cli.output import note, paint, say, warn
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
 from rostra.mesh.explain import explain_call
 from rostra.mesh.fields import Json
@@ -66,13 +66,12 @@ def _explain(call: Call) -> int:
     for name, one in judged.items():
         if one.rejection:
             note(f"{name} rejects the JWT: {one.rejection}")
-    for text in unverified:
-        note(f"Warning: {text}")
+    warn(*unverified)
     if unverified and call["format"] == "json":
         response["Unverified"] = unverified
     status = _show(call, response.pop("Allowed"), response)
     if not isinstance(policy.ruling(source, destination), bool):
-        note(f"Warning: {ONLY_TCP}")
+        warn(ONLY_TCP)
     return status
 
 
@@ -156,7 +155,7 @@ def _lint(call: Call) -> int:
     files = read_files(call.args, warns_of_unreadable=False)
     found = [Finding("invalid", what, where, "error") for where, what in files.faults]
     if not found and not files.written:
-        note(f"Warning: {no_entries(call)}")
+        warn(no_entries(call))
     if not found:  # an invalid entry is left out, which would cause false findings in others
         found += [Finding("contradiction", problem, level="error") for problem in contradictions_among(files.entries)]
         default_allow = call["default"] == "allow" if call["default"] else None
@@ -189,7 +188,7 @@ def _plan(call: Call) -> int:
             origins = federated_origins(call.client)
         after = applied(call, wanted, before)
     for deny in sorted(set(denies.values())):
-        note(f"Warning: the local deny {deny} wins over these files in this datacenter, but not in others")
+        warn(f"the local deny {deny} wins over these files in this datacenter, but not in others")
     found = []
     for effect in plan(*(Policy(entries, default_allow, denies, origins) for entries in (before, after))):
         file = files.written.get((INTENTIONS, effect.destination))
@@ -197,7 +196,7 @@ def _plan(call: Call) -> int:
         more = {name.capitalize(): value for name, value in effect._asdict().items()}
         found.append(Finding(rule, str(effect), file.where() if file else "", more=more))
     if any(one.more["Requests"] for one in found):
-        note(f"Warning: {ONLY_TCP}")
+        warn(ONLY_TCP)
     return report(found, call["format"], "rostra intention plan", "Nothing is newly allowed or denied")
 
 

@@ -18,7 +18,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.service_mesh.intention_check import default_allows, federated_origins
 from rostra.cli.entry_files import in_cluster, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError, failing_on_os_error
-from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say
+from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say, warn
 from rostra.cli.times import api_time, period
 from rostra.mesh import replay
 from rostra.mesh.entries import GLOBAL, INTENTIONS, decode, lines, show
@@ -105,8 +105,7 @@ def _show(name: str, call: Call) -> None:
                 say(_table([*headings, *("CLIENT_ID", "SERVER_ID") * bool(is_wide)], rows))
                 if limits := sorted({limit for row in rows for limit in row.get("LimitedBy", ())}):
                     note(f"Some calls reached a limit: {', '.join(limits)}. Use -explain to see which.")
-        for gap in _gaps(answer):
-            note(f"Warning: {gap}")
+        warn(*_gaps(answer))
         if not call["follow"]:
             return
         flush()
@@ -130,7 +129,7 @@ def _tap(call: Call) -> None:
             say(as_json(row, ensure_ascii=True) if call["format"] == "json" else f"{line} x{row['Requests']} {how}")
         for gap in set(_gaps(answer)) - said:
             said.add(gap)
-            note(f"Warning: {gap}")
+            warn(gap)
         if not call["follow"]:
             if not rows:
                 note(f"no traffic in the last {call['since']}; use -follow to wait for some")
@@ -226,8 +225,8 @@ def _simulate(call: Call) -> int:
         say(f"Of {answer['Flows']} flows in the last {call['since']}, {len(changes) or 'none'} would change")
     if any(one["Becomes"] == replay.UNSURE for one in changes):
         note("unknown: it depends on a header, a token or a part of the path that the flow log does not record")
-    for gap in (gaps := list(_gaps(answer, with_clocks=False))):
-        note(f"Warning: {gap}")
+    gaps = list(_gaps(answer, with_clocks=False))
+    warn(*gaps)
     if any(one["Was"] == "allowed" for one in changes):
         return 2
     if gaps:
@@ -266,8 +265,7 @@ def _suggest(call: Call) -> None:
         ]
         gaps += [f"{entry['Name']}: {lines(faults)}"] if (faults := decode(entry)[1]) else []
         _write_entry(entry, call["out"])
-    for gap in dict.fromkeys(gaps):
-        note(f"Warning: {gap}")
+    warn(*dict.fromkeys(gaps))
 
 
 def _write_entry(entry: Json, directory: str) -> None:

@@ -15,7 +15,7 @@ from rostra.cli.errors import Failed, UsageError
 from rostra.cli.firewall.redirect_bypass import track_open_connections
 from rostra.cli.firewall.redirect_rules import LEFT_ALONE, Redirect, nft_path, removal, ruleset, table_of
 from rostra.cli.firewall.redirect_unit import Unit
-from rostra.cli.output import block, joined, note, say
+from rostra.cli.output import block, joined, note, say, warn
 from rostra.mesh.virtual import OUTBOUND_PORT
 from rostra.runtime.network.redirects import UNIT_DIR, confirmed_tables
 from rostra.runtime.parsing.inputs import InputError
@@ -70,11 +70,11 @@ def _prepare(call: Call, table: str, rules: str) -> None:
     try:
         track_open_connections()
     except (OSError, Failed) as error:
-        note(f"Warning: the rules may reset open connections, which cannot be tracked: {error}")
+        warn(f"the rules may reset open connections, which cannot be tracked: {error}")
     tables = _nft(call, "list", "tables")
     for name, effect in _FIREWALLS.items():
         if f"table inet {name}\n" in tables:
-            note(f"Warning: with permissive mutual TLS, {effect}. See docs/guides/transparent-proxy.md.")
+            warn(f"with permissive mutual TLS, {effect}. See docs/guides/transparent-proxy.md.")
 
 
 def _checked(call: Call, outbound: int, inbound: int, service: int) -> Redirect:

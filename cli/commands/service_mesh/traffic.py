@@ -16,7 +16,7 @@ from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag, did_you_mean
 from rostra.cli.commands.service_mesh.mesh import healthy
 from rostra.cli.errors import Failed, UsageError
-from rostra.cli.output import columns, note, progress, say
+from rostra.cli.output import columns, note, progress, say, warn
 from rostra.mesh.rollout import Bounds, Callers, Window, is_leg, is_significant, shifted
 from rostra.wire.errors import BadRequest
 
@@ -294,7 +294,7 @@ def _warn_if_unknown(client: Client, service: str) -> None:
     try:
         _require_service(client, service)
     except Failed as error:
-        note(f"Warning: {error.message}")
+        warn(error.message)
 
 
 def _service(call: Call) -> str:

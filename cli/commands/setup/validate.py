@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed
-from rostra.cli.output import joined, note, say
+from rostra.cli.output import joined, note, say, warn
 
 
 def _validate(call: Call) -> None:
@@ -24,10 +24,9 @@ def _validate(call: Call) -> None:
     for warning in found.warnings:
         note(warning)
     if not call["quiet"]:
-        for warning in found.upgrade_warnings:
-            note(f"Warning: {warning}")
+        warn(*found.upgrade_warnings)
         for obstacle in startup_checks.obstacles_on_this_host(found):
-            note(f"Warning: an agent would not start on this host with only these files: {obstacle}")
+            warn(f"an agent would not start on this host with only these files: {obstacle}")
         say("Configuration is valid!")
 
 

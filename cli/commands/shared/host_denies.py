@@ -14,7 +14,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.local_agent import SOCKET_FLAG, as_root
 from rostra.cli.diagnosis import FAIL, NOTE, Result
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.output import columns, note, say
+from rostra.cli.output import columns, note, say, warn
 
 #: The advice for a deny that needs the servers.
 WITHOUT_SERVERS = (
@@ -125,11 +125,11 @@ def _change(method: str, call: Call) -> int:
         say(f"{source} => {destination} {states[result['Changed']]} blocked for calls that arrive at {result['Node']}.")
         if method == "PUT" and not result["HasDestination"]:
             note(f"Note: no service of this host matches {destination}; check the name, or run this on its hosts")
-    for warning in list_warnings(source, destination) if method == "PUT" else ():
-        note(f"Warning: {warning}")
+    if method == "PUT":
+        warn(*list_warnings(source, destination))
     if result["Unconfirmed"]:
-        note(
-            f"Warning: these proxies have not confirmed it: {', '.join(result['Unconfirmed'])}. If they are running,"
+        warn(
+            f"these proxies have not confirmed it: {', '.join(result['Unconfirmed'])}. If they are running,"
             " they may still use the previous rules: see `rostra proxy status`, and restart or stop them"
         )
     return 2 if result["Unconfirmed"] else 0
@@ -142,7 +142,7 @@ def _list(call: Call) -> None:
         rows = [(row["Node"] or "(hidden)", row["SourceName"], row["DestinationName"]) for row in found["Denies"]]
         say(columns([("Node", "Source", "Destination"), *rows]) if rows else "No host denies are visible")
     if not found["IsComplete"]:
-        note("Warning: the servers have not listed the denies of all other hosts; run this command there with -local")
+        warn("the servers have not listed the denies of all other hosts; run this command there with -local")
 
 
 _TEXT = (

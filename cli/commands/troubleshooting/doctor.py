@@ -21,7 +21,7 @@ from rostra.cli.commands.shared.local_agent import CONFIG_DIR, is_address_of, lo
 from rostra.cli.commands.shared.serving import refusals_in
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
-from rostra.cli.output import note
+from rostra.cli.output import warn
 from rostra.runtime.clients.client_settings import address_from
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def _examined(call: Call) -> int:
         raise Failed(f"-ignore: there is no test {min(unknown)!r}; the report shows the names of all tests")
     from_environment = os.environ.get(IGNORE_VARIABLE, "").replace(",", " ").split()
     for name in sorted(set(from_environment) - {test.name for test in TESTS}):  # a later release may have it
-        note(f"Warning: {IGNORE_VARIABLE}: there is no test {name!r}; the report shows the names of all tests")
+        warn(f"{IGNORE_VARIABLE}: there is no test {name!r}; the report shows the names of all tests")
     ignored = _ignored([*call["ignore"], *from_environment])
     given = [*call["config-dir"], *call["config-file"]]
     _check_access(given or [CONFIG_DIR])

@@ -9,7 +9,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag, did_you_mean
 from rostra.cli.commands.shared.serving import still_serving
 from rostra.cli.errors import Failed, failing
 from rostra.cli.outage import without_servers
-from rostra.cli.output import columns, note, say
+from rostra.cli.output import columns, note, say, warn
 from rostra.wire.conventions.serving import PREFERRED, USABLE
 
 
@@ -47,8 +47,7 @@ def _show_other_clients(call: Call, name: str, candidates: list[dict[str, Any]])
     """Say where DNS or the mesh uses instances that the health API omits."""
     if call["passing"] and any(one["Status"] == "warning" for one in candidates):
         note(f"DNS and the mesh can use instances with a warning: see `rostra explain service -connect {name}`")
-    for text in still_serving(call, name, candidates):
-        note(f"Warning: {text}")
+    warn(*still_serving(call, name, candidates))
 
 
 def _refused(call: Call, name: str) -> list[dict[str, str]]:
@@ -113,7 +112,7 @@ def _show_source(source: dict[str, Any]) -> None:
     sites = source.get("Datacenters", ())
     for site in sites:
         if site["Data"] != "current":
-            note(f"Warning: datacenter {site['Text']}")
+            warn(f"datacenter {site['Text']}")
         elif site["Link"]:
             note(f"Datacenter {site['Text']}; its link has been {site['Link']['State']} since {site['Link']['Since']}")
     if source["Stale"] and all(site["Data"] == "current" for site in sites):

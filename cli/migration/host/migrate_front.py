@@ -34,7 +34,7 @@ from rostra.cli.migration.host.migrate_steps import (
     wait_until,
 )
 from rostra.cli.migration.migrate_source import FROM_CONFIG, FROM_FLAGS, source_client
-from rostra.cli.output import columns, note, say
+from rostra.cli.output import columns, note, say, warn
 from rostra.runtime.migration.front import REDIRECTED, Port, is_grpc_moved, listeners_of, with_grpc
 from rostra.runtime.migration.front_obstacles import to_detaching, to_unfronting
 from rostra.runtime.parsing.inputs import read_text
@@ -65,8 +65,7 @@ def _attach_agent(call: Call, source: Client, ports: list[Port]) -> Json:
     access["client_pem"] = "\n".join(pem.values())
     with failing("Error attaching Rostra's agent to Consul's"):
         status = run_step(call, "preview", **access)
-        for problem in host.problems:
-            note(f"Warning: {problem}")
+        warn(*host.problems)
         if call["out"] and not status.get("Final"):  # `retire` adds the services to that file
             _copy_settings(call, host)
         name = "preview" if call["preview"] else "attach"

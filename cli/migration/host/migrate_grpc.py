@@ -14,7 +14,7 @@ from rostra.cli.firewall import migrate_redirect as network
 from rostra.cli.migration.host.migrate_drain import close_direct_connections
 from rostra.cli.migration.host.migrate_host_rules import warn_of_rules_to_consul, warn_of_rules_to_front
 from rostra.cli.migration.host.migrate_steps import AS_ROOT, PREVIEW, UNCHANGED, host_status, needing_redirect, run_step
-from rostra.cli.output import note, say
+from rostra.cli.output import say, warn
 from rostra.runtime.migration.front import MOVE_PROXIES, Port, is_grpc_moved, with_grpc
 
 #: How long a host may take to report a change to the leader.
@@ -38,7 +38,7 @@ def require_moved_proxies(call: Call) -> None:
             f"these still use Consul's catalog, and would lose this host: {_listed(left)}. There, {MOVE_PROXIES}"
         )
     if silent:  # `finalize` needs a report from every host, and a host that fails later must not block all others
-        note(f"Warning: these hosts do not report whether their proxies still use Consul: {_listed(silent)}")
+        warn(f"these hosts do not report whether their proxies still use Consul: {_listed(silent)}")
 
 
 def _listed(names: list[str]) -> str:

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 
 from rostra.cli.errors import Failed
 from rostra.cli.firewall import migrate_redirect as network
-from rostra.cli.output import note
+from rostra.cli.output import warn
 from rostra.runtime.migration.front import Port
 
 #: Depending on its build, `nft` may not show the targets of iptables' rules, or may show these rules a second time.
@@ -33,8 +33,8 @@ _TARGET = re.compile(
 def warn_of_rules_to_consul(ports: Sequence[Port]) -> None:
     """Name the rules whose clients still reach Consul although these ports are redirected."""
     for rule, port in _rules_to({port: port.of_consul for port in ports if port.front}):
-        note(
-            f"Warning: {rule} bypasses Rostra's redirect, so its clients keep using Consul. Once the port is"
+        warn(
+            f"{rule} bypasses Rostra's redirect, so its clients keep using Consul. Once the port is"
             f" redirected, change the rule's target to port {port.front}"
             + ("" if port.is_grpc else ", or keep the rule and run `rostra migrate own-ports`")
         )
@@ -43,7 +43,7 @@ def warn_of_rules_to_consul(ports: Sequence[Port]) -> None:
 def warn_of_rules_to_front(ports: Sequence[Port]) -> None:
     """Name the rules that depend on a front port, which is no longer needed."""
     for rule, port in _rules_to({port: port.front for port in ports if port.front}):
-        note(f"Warning: {rule} leads to a port that will close: change its target to port {port.of_consul} now")
+        warn(f"{rule} leads to a port that will close: change its target to port {port.of_consul} now")
 
 
 def _rules_to(numbers: dict[Port, int]) -> Iterator[tuple[str, Port]]:
@@ -63,7 +63,7 @@ def _rules() -> Iterator[tuple[str, str]]:
         try:
             lines = network.run(*words).splitlines()
         except Failed as error:
-            note(f"Warning: cannot read the firewall, so look for rules that lead to Consul's ports yourself: {error}")
+            warn(f"cannot read the firewall, so look for rules that lead to Consul's ports yourself: {error}")
             continue
         where = words[0].removesuffix("-save")
         for line in lines:

@@ -25,7 +25,7 @@ from rostra.cli.migration.host.migrate_steps import (
     wait_until,
 )
 from rostra.cli.migration.migrate_source import FROM_CONFIG, FROM_FLAGS, source_client
-from rostra.cli.output import note, say
+from rostra.cli.output import note, say, warn
 from rostra.runtime.migration.front import Port
 
 #: The agent reads its files in the order of their names, and later ports replace earlier ones.
@@ -131,7 +131,7 @@ def _stop_consul(call: Call, source: Client, ports: set[int]) -> None:
         try:
             source.put(path("agent", "leave"))
         except Failed as error:
-            note(f"Warning: Consul's agent has not confirmed that it left: {error}")
+            warn(f"Consul's agent has not confirmed that it left: {error}")
     if call["stop"]:
         network.run("sh", "-c", call["stop"])
     elif network.has_systemd() and "not-found" not in network.run("systemctl", "show", "-pLoadState", "consul.service"):
