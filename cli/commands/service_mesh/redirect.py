@@ -13,8 +13,8 @@ from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.firewall.redirect_bypass import track_open_connections
+from rostra.cli.firewall.redirect_keeper import Unit
 from rostra.cli.firewall.redirect_rules import LEFT_ALONE, Redirect, nft_path, removal, ruleset, table_of
-from rostra.cli.firewall.redirect_unit import Unit
 from rostra.cli.output import block, joined, note, say, warn
 from rostra.mesh.virtual import OUTBOUND_PORT
 from rostra.runtime.network.redirects import UNIT_DIR, confirmed_tables
