@@ -129,7 +129,7 @@ class Command(NamedTuple):
     flags: tuple[Flag, ...] = ()
     http_flags: str = ""
     text: str = ""
-    max_args: int | None = None
+    max_args: int | None = 0
     program: Callable[[list[str]], int] | None = None  # takes its own flags: the agent, the server, the proxy
     program_help: Callable[[], str] | None = None
     example: str = ""

@@ -83,7 +83,6 @@ COMMANDS = {
         _status,
         (FORMAT,),
         http_flags="agent",
-        max_args=0,
         example="rostra operator cluster-ca status",
     ),
     "cluster-ca rotate": Command(
@@ -92,7 +91,6 @@ COMMANDS = {
         _rotate,
         (Flag("detach", "Do not wait. The rotation continues in the background.", "switch"),),
         http_flags="agent",
-        max_args=0,
         text="Afterwards the previous CA's key, which every removed server still has, grants no access. The"
         " rotation waits for nodes that are down, and names them after about 15 seconds.",
         example="rostra operator cluster-ca rotate",
@@ -102,7 +100,6 @@ COMMANDS = {
         "Stop admitting nodes by the `encrypt` secret",
         _drop_secret,
         http_flags="agent",
-        max_args=0,
         text="Join tokens keep working. The command is refused while any node that has not left lacks a"
         " certificate from the cluster CA.",
         example="rostra operator cluster-ca drop-secret",
@@ -112,7 +109,6 @@ COMMANDS = {
         "Admit nodes by the `encrypt` secret again",
         _take_secret,
         http_flags="agent",
-        max_args=0,
         example="rostra operator cluster-ca take-secret",
     ),
 }

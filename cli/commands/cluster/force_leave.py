@@ -30,6 +30,7 @@ COMMANDS = {
         " The ACL tokens that Rostra created for a client and its services stop working."
         " If the node comes back later, it becomes a member again and gets them back. A server is also"
         " removed from the Raft configuration, and must be admitted again.",
+        max_args=None,
         example="rostra force-leave web-3 -prune",
     )
 }

@@ -55,6 +55,7 @@ COMMANDS = {
         (Flag("wan", "Link with the datacenter of the servers at these addresses. See `rostra link`.", "switch"),),
         http_flags="agent",
         text="The agent remembers the addresses until it restarts. To keep them, set retry_join in its configuration.",
+        max_args=None,
         example="rostra join 10.0.0.11 10.0.0.12",
     ),
 }

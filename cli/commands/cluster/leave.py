@@ -23,7 +23,6 @@ COMMANDS = {
         text="A server also leaves the Raft configuration; the command is refused if the others would lose their"
         " quorum. The last voter only stops. If you start a removed server again, admit it with 'rostra"
         " operator raft add-peer'.",
-        max_args=0,
         example="rostra leave",
     )
 }

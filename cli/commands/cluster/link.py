@@ -227,7 +227,6 @@ COMMANDS = {
         _list,
         (FORMAT,),
         http_flags="agent",
-        max_args=0,
         example="rostra link list",
     ),
     "status": Command(

@@ -139,7 +139,6 @@ COMMANDS = {
         " catches up, a reachable primary hands over without loss and becomes a secondary. Otherwise the"
         " command lists what each datacenter would lose and get back. Other secondaries switch too, unless"
         " their primary still works. Exit status: 0 promoted, 2 -force is needed, 1 error.",
-        max_args=0,
         example="rostra link promote",
     ),
     "follow": Command(
@@ -151,6 +150,7 @@ COMMANDS = {
         text="The primary's policies, roles, global tokens, configuration entries and intentions replace those of this"
         " datacenter. The command first lists what would be lost or come back. It needs operator:write and acl:write."
         " Exit status: 0 following, 2 -force is needed, 1 error.",
+        max_args=None,
         example="rostra link follow dc2",
     ),
     "block": Command(
@@ -163,6 +163,7 @@ COMMANDS = {
         " deleted. Blocking calls needs permission to write that intention, wins over every intention,"
         " closes open connections, and stays until you remove it. SRC and DST may be"
         " '*'.",
+        max_args=None,
         example="rostra link block -accessor-id=6a1253d2-1785-24fd-91c2-f8e78c745511\nrostra link block web db",
     ),
     "unblock": Command(
@@ -171,6 +172,7 @@ COMMANDS = {
         _unblock,
         (_ACCESSOR,),
         http_flags="agent",
+        max_args=None,
         example="rostra link unblock web db",
     ),
     "overrides": Command(
@@ -181,7 +183,6 @@ COMMANDS = {
         http_flags="agent",
         text="Each is shown with the command that makes it global. A secondary's block never applies elsewhere by"
         " itself.",
-        max_args=0,
         example="rostra link overrides",
     ),
 }

@@ -95,7 +95,6 @@ COMMANDS = {
             Flag("wan", "Show the servers of this datacenter and of all linked ones.", "switch"),
         ),
         http_flags="agent",
-        max_args=0,
         example="rostra members -status=alive",
         text="Build is the Consul API version that the agent announces. On a terminal,"
         " the column Rostra is the version that the node runs.\n"

@@ -400,7 +400,6 @@ COMMANDS = {
         _guard_status,
         (FORMAT,),
         http_flags="server",
-        max_args=0,
         example="rostra operator guard status",
     ),
     "guard release": Command(
@@ -434,7 +433,6 @@ COMMANDS = {
             ),
         ),
         http_flags="server",
-        max_args=0,
         text="Settings that you omit keep their values.",
         example="rostra operator guard set-config -percent=30 -window=30s",
     ),
@@ -444,7 +442,6 @@ COMMANDS = {
         _list_peers,
         (FORMAT, Flag("detailed", "Also show each server's Raft index, and how far it trails the leader.", "switch")),
         http_flags="server",
-        max_args=0,
         text="With -stale, any server responds, even if the cluster has no leader.",
         example="rostra operator raft list-peers -detailed",
     ),
@@ -479,7 +476,6 @@ COMMANDS = {
         _transfer_leader,
         (Flag("id", "ID or name of the new leader. Default: the server with the most complete Raft log."),),
         http_flags="server",
-        max_args=0,
         example="rostra operator raft transfer-leader -id=s2",
     ),
     "autopilot get-config": Command(
@@ -488,7 +484,6 @@ COMMANDS = {
         _get_config,
         (FORMAT,),
         http_flags="server",
-        max_args=0,
         example="rostra operator autopilot get-config",
     ),
     "autopilot set-config": Command(
@@ -497,7 +492,6 @@ COMMANDS = {
         _set_config,
         _SETTINGS,
         http_flags="server",
-        max_args=0,
         text="Settings that you omit keep their values.",
         example="rostra operator autopilot set-config -min-quorum=3",
     ),
@@ -507,7 +501,6 @@ COMMANDS = {
         _state,
         (FORMAT,),
         http_flags="server",
-        max_args=0,
         example="rostra operator autopilot state",
     ),
     "feature list": Command(
@@ -516,7 +509,6 @@ COMMANDS = {
         _list_features,
         (FORMAT,),
         http_flags="server",
-        max_args=0,
         text="A feature is enabled once every server of the cluster supports it.",
         example="rostra operator feature list",
     ),
@@ -543,7 +535,6 @@ COMMANDS = {
         _list_revoked,
         (FORMAT,),
         http_flags="agent",
-        max_args=0,
         example="rostra operator node list-revoked",
     ),
     "node restore": Command(
@@ -574,7 +565,6 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="server",
-        max_args=0,
         example="rostra operator usage instances -billable",
     ),
 }

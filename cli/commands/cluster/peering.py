@@ -125,7 +125,6 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="agent",
-        max_args=0,
         text="Only the other cluster has to reach this one. A new token replaces the previous one, and does not"
         " interrupt an established peering. Needs peering:write.",
         example="rostra peering generate-token -name=billing",
@@ -136,7 +135,6 @@ COMMANDS = {
         _establish,
         (_NAME, Flag("peering-token", "The token, @FILE, or - for standard input. Required."), _META),
         http_flags="agent",
-        max_args=0,
         text="It is safe to run this again. Needs peering:write.",
         example="rostra peering establish -name=shop -peering-token=@shop.token",
     ),
@@ -146,7 +144,6 @@ COMMANDS = {
         _list,
         (FORMAT,),
         http_flags="agent",
-        max_args=0,
         example="rostra peering list",
     ),
     "read": Command(
@@ -155,7 +152,6 @@ COMMANDS = {
         _read,
         (_NAME, FORMAT),
         http_flags="agent",
-        max_args=0,
         example="rostra peering read -name=billing",
     ),
     "exported-services": Command(
@@ -164,7 +160,6 @@ COMMANDS = {
         _exported_services,
         (_NAME, FORMAT),
         http_flags="agent",
-        max_args=0,
         example="rostra peering exported-services -name=billing",
     ),
     "delete": Command(
@@ -173,7 +168,6 @@ COMMANDS = {
         _delete,
         (_NAME,),
         http_flags="agent",
-        max_args=0,
         text="The peer may be unreachable. Once it learns of the deletion, it shows the peering as TERMINATED. Exports"
         " and intentions that name the peer remain, and apply to a later peering of that name. Needs peering:write.",
         example="rostra peering delete -name=billing",

@@ -104,6 +104,7 @@ COMMANDS = {
 Name all directories that survived. Nothing is changed. With -format=json it describes each directory without comparing.
 See docs/operate/quorum-recovery.md.
 """,
+        max_args=None,
         example="rostra recover plan /restore/s1 /restore/s2",
     ),
     "apply": Command(
@@ -122,6 +123,7 @@ Name all other directories that survived; they are compared with the kept one. E
 discarded only if -lose names it. Every other member must be among the DIRs, with a log that agrees with the kept one.
 Afterwards, add the remaining servers again with empty data directories. See docs/operate/quorum-recovery.md.
 """,
+        max_args=None,
         example="rostra recover apply -keep=/var/lib/rostra -members=s1",
     ),
 }

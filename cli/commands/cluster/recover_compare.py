@@ -149,7 +149,6 @@ COMMANDS = {
         _report,
         (ALWAYS_JSON,),
         http_flags="agent",
-        max_args=0,
         text="It needs no server. Root on the agent's host needs no token either.",
         example="rostra recover report",
     ),
@@ -161,6 +160,7 @@ COMMANDS = {
         text="REPORT is a file from `rostra recover report`, of at most 64 MiB. Nothing is changed.\n"
         "Exit status: 0 if the snapshot lacks nothing, 2 if it does, 3 if no loss was found but the comparison\n"
         "is incomplete, 1 on an error.",
+        max_args=None,
         example="rostra recover compare -recovery-key=recovery.key backup.snap c1.json c2.json",
     ),
 }

@@ -101,7 +101,6 @@ The servers keep only the public half of the key. See docs/operate/disaster-reco
         _status,
         (FORMAT,),
         http_flags="agent",
-        max_args=0,
         example="rostra recovery-key status",
     ),
 }

@@ -496,7 +496,6 @@ value and stored credential: protect it like the file.""",
             Flag("while-leading", "Save only if the server at this IP is the leader. Needs -interval=0.", default=""),
         ),
         http_flags="server",
-        max_args=0,
         text="""
 Each snapshot is verified as by `snapshot save`, and is named rostra-TIME.snap. Files with other names are never
 removed. A failed save is retried unless -interval=0. If a timer on every server runs it with -interval=0

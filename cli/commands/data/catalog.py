@@ -85,7 +85,6 @@ COMMANDS = {
         _datacenters,
         (FORMAT,),
         http_flags="server",
-        max_args=0,
         text="-datacenter is ignored.",
         example="rostra catalog datacenters",
     ),
@@ -103,7 +102,6 @@ COMMANDS = {
             Flag("service", "Only nodes that provide this service."),
         ),
         http_flags="server",
-        max_args=0,
         example="rostra catalog nodes -service=web",
     ),
     "services": Command(
@@ -119,7 +117,6 @@ COMMANDS = {
             Flag("tags", "Show the tags of each service.", "switch"),
         ),
         http_flags="server",
-        max_args=0,
         example="rostra catalog services -tags",
     ),
 }

@@ -193,6 +193,7 @@ COMMANDS = {
         text="With -, stdin is sent as a script. Only agents with disable_remote_exec = false run commands, as"
         " the agent's user. Flags must come before COMMAND. Exit status 2: the command failed or did not"
         " finish on a node that acknowledged it. If no node responds, the status is 0.",
+        max_args=None,
         example="rostra exec -service=web uptime",
     )
 }

@@ -317,6 +317,7 @@ COMMANDS = {
         " CHILD gets SIGTERM, then SIGKILL after 5 seconds. 'consul lock' and 'rostra lock' with the same"
         " PREFIX exclude each other.\n\n"
         "Flags must come before CHILD. -stale is ignored. 'rostra lock why KEY' shows who holds a lock.",
+        max_args=None,
         example="rostra lock -timeout=30s locks/backup ./backup.sh",
     ),
     "why": Command(

@@ -81,7 +81,6 @@ COMMANDS = {
         http_flags="agent",
         text="Without flags, lists what is in maintenance mode. The mode survives a restart of the agent,"
         " except with -dev. On the agent's host, root needs no token and no server.",
-        max_args=0,
         example="rostra maint -enable -service=web -reason='kernel upgrade'\nrostra maint -disable -service=web",
     )
 }

@@ -102,7 +102,6 @@ COMMANDS = {
         _list,
         (FORMAT,),
         http_flags="server",
-        max_args=0,
         example="rostra query list",
     ),
     "set": Command(

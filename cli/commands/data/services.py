@@ -256,6 +256,7 @@ COMMANDS = {
         "With -create-token, the agent keeps the token's secret, and a repeated registration reuses the token."
         " The token is deleted when nothing uses it any more."
         " The registration ignores -datacenter, but -wait queries that datacenter.",
+        max_args=None,
         example="rostra services register -create-token -wait=30s web.hcl\n"
         "rostra services register -name=web -port=8080",
     ),
@@ -265,6 +266,7 @@ COMMANDS = {
         _deregister,
         (Flag("id", "ID of the service."),),
         text="The deregistration ignores -datacenter.",
+        max_args=None,
         example="rostra services deregister -id=web",
         http_flags="server",
     ),
@@ -278,7 +280,6 @@ COMMANDS = {
             *unsupported("consumer-partitions", "there are no admin partitions; use -consumer-peers"),
         ),
         http_flags="agent",
-        max_args=0,
         text="Adds to the configuration entry exported-services. To end an export, edit that entry. Calls through the"
         " mesh also need an intention. Needs mesh:write.",
         example="rostra services export -name=web -consumer-peers=billing,shop",
@@ -289,7 +290,6 @@ COMMANDS = {
         _exported,
         (FORMAT,),
         http_flags="agent",
-        max_args=0,
         example="rostra services exported-services",
     ),
     "imported-services": Command(
@@ -298,7 +298,6 @@ COMMANDS = {
         _imported,
         (FORMAT,),
         http_flags="agent",
-        max_args=0,
         example="rostra services imported-services",
     ),
 }

@@ -103,7 +103,6 @@ COMMANDS = {
         _list,
         (FORMAT,),
         "server",
-        max_args=0,
         example="rostra session list",
     ),
     "node": Command(
@@ -131,7 +130,6 @@ COMMANDS = {
         _NEW,
         "server",
         text="Acquire a lock with it: rostra kv put -acquire -session=ID KEY",
-        max_args=0,
         example="rostra session create -name=deploy -ttl=30s",
     ),
     "renew": Command(

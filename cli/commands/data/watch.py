@@ -111,6 +111,7 @@ COMMANDS = {
         " With -type=event, CHILD gets each event once, and none from before the agent started."
         " The types event and agent_service ignore -datacenter.\n\n"
         "Flags must come before CHILD. For a permanent watch, use `watches` in the agent's configuration.",
+        max_args=None,
         example="rostra watch -type=service -service=web ./update-upstreams.sh",
     )
 }

@@ -165,6 +165,7 @@ COMMANDS = {
         f"completion {'|'.join(_SCRIPTS)}",
         "Print the completion script for a shell",
         _script,
+        max_args=None,
         example="source <(rostra completion bash)",
         text="'rostra -autocomplete-install' adds the script to your shells' startup files, and"
         " '-autocomplete-uninstall' removes it.",

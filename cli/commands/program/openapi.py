@@ -21,7 +21,6 @@ COMMANDS = {
         "Print the OpenAPI description of the HTTP API",
         _print,
         (ALWAYS_JSON,),
-        max_args=0,
         text="It needs no agent. An agent serves the description of its own version at /v1/rostra/openapi.json.",
         example="rostra openapi > rostra.json",
     )

@@ -29,7 +29,6 @@ COMMANDS = {
         "Print the version",
         _version,
         (FORMAT,),
-        max_args=0,
         example="rostra version",
     )
 }

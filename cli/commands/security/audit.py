@@ -144,7 +144,6 @@ COMMANDS = {
         _show,
         (Flag("n", "Number of entries to show; 0 shows all.", "whole", 20), *_FILTERS),
         http_flags="agent",
-        max_args=0,
         example="rostra audit tail -n=50",
     ),
     "search": Command(
@@ -153,7 +152,6 @@ COMMANDS = {
         _show,
         (Flag("n", "Show only this many of the latest matches. Default: 0, which shows all.", "whole", 0), *_FILTERS),
         http_flags="agent",
-        max_args=0,
         example="rostra audit search -since=12h -name=key=config/db",
     ),
     "export": Command(

@@ -181,7 +181,7 @@ _EXAMPLES = {
 def _command(words: str, summary: str, run: Run, *flags: Flag) -> tuple[str, Command]:
     flags += (ALWAYS_TEXT,) if words.endswith("delete") else (META, FORMAT)
     example = f"rostra acl {words} {_EXAMPLES.get(words, '')}".rstrip()
-    return words, Command(f"acl {words} [options]", summary, run, flags, "server", max_args=0, example=example)
+    return words, Command(f"acl {words} [options]", summary, run, flags, "server", example=example)
 
 
 _NAME = Flag("name", "Name of the auth method. Required.")

@@ -18,7 +18,6 @@ COMMANDS = {
         "keygen",
         "Generate a cluster secret of 32 random bytes, for the encrypt setting",
         _keygen,
-        max_args=0,
         example="rostra keygen",
     )
 }

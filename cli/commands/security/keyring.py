@@ -54,7 +54,6 @@ COMMANDS = {
             Flag("relay-factor", "A number from 0 to 5; has no effect.", "whole", 0),
         ),
         http_flags="agent",
-        max_args=0,
         example="rostra keyring -list",
     )
 }

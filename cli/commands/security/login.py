@@ -130,7 +130,6 @@ COMMANDS = {
             *unsupported("aws-iam-endpoint aws-sts-endpoint aws-server-id-header-value", _NO_AWS),
         ),
         http_flags="server",
-        max_args=0,
         text="Use the token with -token-file=FILE or CONSUL_HTTP_TOKEN_FILE. 'rostra logout' deletes it.",
         example="rostra login -method=ci -bearer-token-file=job.jwt -token-sink-file=token\n"
         "rostra login -method=sso -type=oidc -token-sink-file=token",

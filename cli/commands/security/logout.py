@@ -18,7 +18,6 @@ COMMANDS = {
         "Delete a token that was created by login",
         _logout,
         http_flags="server",
-        max_args=0,
         example="rostra logout -token-file=token",
     )
 }

@@ -217,7 +217,6 @@ COMMANDS = {
                 "additional-name-constraint", "With -name-constraint, another domain that the CA may sign for.", "texts"
             ),
         ),
-        max_args=0,
         text="Writes the certificate and key to the current directory. Keep the key secret: anyone who has it"
         " can impersonate any agent's HTTPS API.",
         example="rostra tls ca create",
@@ -239,7 +238,6 @@ COMMANDS = {
             Flag("ca", "Certificate of the CA. Default: DOMAIN-agent-ca.pem."),
             Flag("key", "Key of the CA. Default: DOMAIN-agent-ca-key.pem."),
         ),
-        max_args=0,
         example="rostra tls cert create -server -additional-dnsname=rostra.example.com",
     ),
     "seal": Command(

@@ -229,7 +229,6 @@ COMMANDS = {
         _read,
         (_KIND, _NAME, ALWAYS_JSON),
         "server",
-        max_args=0,
         example="rostra config read -kind=service-defaults -name=api",
     ),
     "list": Command(
@@ -239,7 +238,6 @@ COMMANDS = {
         (_KIND, Flag("filter", "Filter expression. Without -kind, it must be valid for every kind."), FORMAT),
         "server",
         example="rostra config list -kind=service-defaults",
-        max_args=0,
     ),
     "delete": Command(
         "config delete -kind=KIND -name=NAME | -filename=FILE",
@@ -248,13 +246,13 @@ COMMANDS = {
         (_KIND, _NAME, Flag("filename", "File that defines the entry to delete."), *_CAS),
         "server",
         example="rostra config delete -kind=service-splitter -name=api",
-        max_args=0,
     ),
     "validate": Command(
         "config validate [options] FILE|DIR...",
         "Check files for errors, without a cluster",
         _validate,
         (_COMPLETE,),
+        max_args=None,
         example="rostra config validate -complete mesh/",
     ),
     "diff": Command(
@@ -265,6 +263,7 @@ COMMANDS = {
         "server",
         text="It does not check references between entries, so apply may still refuse the changes."
         " Exit status: 0 if there are no changes, 2 if there are changes, 1 on an error.",
+        max_args=None,
         example="rostra config diff mesh/",
     ),
     "apply": Command(
@@ -274,6 +273,7 @@ COMMANDS = {
         OWNERSHIP,
         "server",
         text="Prints the changes, then applies all of them or none. The order of the files does not matter.",
+        max_args=None,
         example="rostra config apply -prune mesh/",
     ),
     "schema": Command(

@@ -116,7 +116,6 @@ COMMANDS = {
             ),
         ),
         http_flags="server",
-        max_args=0,
         text="Writes the gateway's ingress-gateway entry, and an intention that allows the gateway to reach"
         " the service. An existing deny intention is replaced; one with L7 permissions is kept.",
         example="rostra connect expose -ingress-gateway=ingress -service=web -port=8080",

@@ -85,7 +85,6 @@ COMMANDS = {
         _FLAGS,
         "agent",
         _TEXT,
-        0,
         example="rostra connections list -destination=db",
     ),
     "kill": Command(
@@ -97,7 +96,6 @@ COMMANDS = {
         f"{_TEXT} It is also 2 if a selected proxy has an Envoy whose connections the agent cannot reset.\n\n"
         "Give -source, -destination or both. A proxy closes connections only if the token has"
         " service:write on its service. Mesh gateways close none.",
-        0,
         example="rostra connections kill -source=web -destination=db",
     ),
 }

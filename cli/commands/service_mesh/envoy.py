@@ -241,5 +241,6 @@ COMMAND = Command(
     "server",
     _TEXT,
     child_at=0,
+    max_args=None,
     example="rostra connect envoy -sidecar-for=web -- -l debug",
 )

@@ -281,6 +281,7 @@ COMMANDS = {
         second_is_data=_is_source,
         second_is_name=True,
         text="Write a source at a peer or federated datacenter as `peer:NAME/SERVICE`.",
+        max_args=None,
         example="rostra intention create web db\nrostra intention create reports db -deny",
     ),
     "get": Command(
@@ -291,6 +292,7 @@ COMMANDS = {
         http_flags="server",
         second_is_data=_is_source,
         second_is_name=True,
+        max_args=None,
         example="rostra intention get web db",
     ),
     "check": Command(
@@ -303,6 +305,7 @@ COMMANDS = {
         " Exit status: 0 allowed, 1 denied or a flag that cannot be parsed, 2 the check failed.",
         second_is_data=_is_source,
         second_is_name=True,
+        max_args=None,
         example="rostra intention check web db",
     ),
     "match": Command(
@@ -315,6 +318,7 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="server",
+        max_args=None,
         example="rostra intention match db",
     ),
     "delete": Command(
@@ -324,6 +328,7 @@ COMMANDS = {
         http_flags="server",
         second_is_data=_is_source,
         second_is_name=True,
+        max_args=None,
         example="rostra intention delete web db",
     ),
     "list": Command(
@@ -332,7 +337,6 @@ COMMANDS = {
         _list,
         (Flag("filter", "Filter expression."), FORMAT),
         http_flags="server",
-        max_args=0,
         example="rostra intention list",
     ),
     **versions.OF_INTENTION,

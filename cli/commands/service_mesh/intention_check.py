@@ -215,6 +215,7 @@ COMMANDS = {
         http_flags="server",
         text="Exit status: 0 allowed, 1 denied or a flag that cannot be parsed, 2 the check failed or -header"
         " is invalid.",
+        max_args=None,
         example="rostra intention explain web api -method=POST -path=/orders",
     ),
     "lint": Command(
@@ -227,6 +228,7 @@ COMMANDS = {
         ),
         text="Needs no cluster: the files are treated as the complete set of entries. Exit status: 0 no"
         " findings, 2 warnings, 1 errors.",
+        max_args=None,
         example="rostra intention lint mesh/ -default=deny",
     ),
     "plan": Command(
@@ -250,6 +252,7 @@ COMMANDS = {
         ),
         http_flags="server",
         text="Exit status: 0 no changes, 2 changes, 1 error.",
+        max_args=None,
         example="rostra intention plan mesh/",
     ),
 }

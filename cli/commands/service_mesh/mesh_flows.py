@@ -335,6 +335,7 @@ OF_INTENTION = {
         "agent",
         "Exit status: 0 if no flow would be newly denied, 2 if some would or might be,\n"
         "3 if no known flow would be denied but some flows are missing.",
+        max_args=None,
         example="rostra intention simulate -f intentions/ -since 7d",
     ),
     "suggest": Command(
@@ -349,7 +350,6 @@ OF_INTENTION = {
         ),
         "agent",
         "Writes nothing to the cluster. Review the files, then apply them with `rostra config apply`.",
-        0,
         example="rostra intention suggest -out learned/",
     ),
 }

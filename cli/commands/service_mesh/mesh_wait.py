@@ -177,6 +177,7 @@ COMMANDS = {
         "An upstream of a transparent proxy or gateway is awaited only if it is named, until it has an instance.\n"
         "It needs service:read on the service. Root needs no token.\n"
         "Exit status: 0 if the upstreams work, 2 after the timeout.",
+        max_args=None,
         example="rostra mesh wait web\nrostra mesh wait -timeout=5m web-1 db",
     ),
 }

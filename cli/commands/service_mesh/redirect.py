@@ -217,7 +217,6 @@ COMMAND = Command(
     _FLAGS,
     "agent",
     _TEXT,
-    0,
     example="rostra connect redirect-traffic -proxy-id=web-sidecar-proxy -proxy-uid=60900\n"
     "rostra connect redirect-traffic -status",
 )

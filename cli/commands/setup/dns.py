@@ -363,7 +363,6 @@ COMMANDS = {
         ),
         http_flags="agent",
         text="Without -apply, only prints the file. To undo the setup, delete the file and restart the resolver.",
-        max_args=0,
         example="rostra dns setup -apply",
     ),
 }

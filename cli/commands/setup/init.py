@@ -395,7 +395,6 @@ COMMANDS = {
             ),
         ),
         http_flags="agent",
-        max_args=0,
         text="Run it as the user who will run the agent. A new cluster has ACLs with default deny, and admits nodes\n"
         "only by join token, unless another file in the configuration directory sets encrypt."
         " The command does not use -token or -token-file, and -http-addr defaults to the new agent's HTTP address.",

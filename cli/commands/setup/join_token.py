@@ -61,7 +61,6 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="agent",
-        max_args=0,
         example="rostra join-token create -node=web-1\nrostra join-token create -role=server -uses=2",
     ),
     "list": Command(
@@ -70,7 +69,6 @@ COMMANDS = {
         _list,
         (FORMAT,),
         http_flags="agent",
-        max_args=0,
         example="rostra join-token list",
     ),
     "revoke": Command(

@@ -247,6 +247,7 @@ COMMANDS = {
         text="Give all files of one agent, and run this on its host: addresses and certificate files are"
         " checked too. Needs no running agent. Exit status: 0 nothing needs a change, 2 a key is refused"
         " or unsupported, 1 a file cannot be read or parsed.",
+        max_args=None,
         example="rostra migrate check /etc/consul.d",
     ),
     "rehearse": Command(
@@ -260,7 +261,6 @@ COMMANDS = {
             Flag("live", "Rehearse a live migration, which keeps Consul's addresses and sessions.", "switch"),
             FORMAT,
         ),
-        max_args=0,
         text="Run this as root on the agent's host. It changes nothing, and needs Rostra's configuration but no running"
         " Rostra agent. With a management token, it also names the cluster's objects that cannot be copied."
         " Exit status: 0 the host is ready, 2 something differs, 1 error.",
@@ -292,7 +292,6 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="agent",
-        max_args=0,
         text="Both clusters keep running. Only differences are written, so you can repeat the command while"
         " Consul's clients are still writing. Run it a last time before you move them. Exit status: 0"
         " nothing differs, 2 something differs, 1 error. What is reported as only here or left behind, and changes"
@@ -317,7 +316,6 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="agent",
-        max_args=0,
         text="Run this as root on the agent's host, because checks and tokens are read from Consul's files and data"
         " directory. Until -take-over, Rostra's agent asks Consul's agent for the results that only it"
         " has, such as those of TTL checks. Afterwards reload Rostra's agent: systemctl reload rostra."

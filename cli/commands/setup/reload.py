@@ -24,7 +24,6 @@ COMMANDS = {
         http_flags="agent",
         text="If a file has an error, it is reported and nothing changes. Changed settings that need a restart"
         " are reported too. docs/reference/configuration.md lists the reloadable settings.",
-        max_args=0,
         example="rostra reload",
     )
 }

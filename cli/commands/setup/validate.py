@@ -40,6 +40,7 @@ COMMANDS = {
             Flag("quiet", "Omit the success message, and the warnings about upgrades and this host.", "switch"),
         ),
         text="If the node has data, it also warns of keys that earlier releases ignored, and says what they do now.",
+        max_args=None,
         example="rostra validate /etc/rostra.d",
     )
 }

@@ -159,6 +159,7 @@ COMMANDS = {
         http_flags="agent",
         text=f"{_TEXT}\n\nThis host's proxies and native services refuse the caller, and close its connections, until"
         " `rostra intention unblock`. Until then, an older release does not start on this host.",
+        max_args=None,
         example="rostra intention block web db\nrostra intention block web '*'",
     ),
     "unblock": Command(
@@ -168,6 +169,7 @@ COMMANDS = {
         (FORMAT,),
         http_flags="agent",
         text=_TEXT,
+        max_args=None,
         example="rostra intention unblock web db",
     ),
     "blocks": Command(
@@ -176,7 +178,6 @@ COMMANDS = {
         _list,
         (Flag("local", "Only those of this host. Root needs no token for that.", "switch"), FORMAT),
         http_flags="agent",
-        max_args=0,
         example="rostra intention blocks",
     ),
 }

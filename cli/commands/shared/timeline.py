@@ -136,7 +136,6 @@ LIST = Command(
         *_FLAGS,
     ),
     http_flags="server",
-    max_args=0,
     text="Shows only what your token may read. The Token column needs operator:read and acl:read.",
     example="rostra history list -since=1h\nrostra history list -service=web -since=2d -until=1d",
 )

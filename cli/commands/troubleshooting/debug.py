@@ -156,7 +156,6 @@ COMMANDS = {
             Flag("archive", "Write OUTPUT.tar.gz instead of a directory.", "switch"),
         ),
         http_flags="agent",
-        max_args=0,
         example="rostra debug -duration=1m -interval=10s -archive",
     )
 }

@@ -476,7 +476,6 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="agent",
-        max_args=0,
         text="Run it as root or as the agent's user. It changes nothing, and the agent need not be running.\n"
         "Exit status: 0 if all tests passed, 1 if one failed, 2 if it cannot read the agent's directories, a\n"
         "-config-file or the token, 3 if no test failed but some were skipped.\n"

@@ -171,7 +171,6 @@ COMMANDS = {
         _status,
         (FORMAT,),
         http_flags="server",
-        max_args=0,
         example="rostra history status",
     ),
     "limits": Command(
@@ -180,7 +179,6 @@ COMMANDS = {
         _limits,
         _LIMITS,
         http_flags="server",
-        max_args=0,
         example="rostra history limits -days=90",
     ),
 }

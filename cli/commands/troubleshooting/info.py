@@ -26,7 +26,6 @@ COMMANDS = {
         _info,
         (FORMAT,),
         http_flags="agent",
-        max_args=0,
         example="rostra info",
     )
 }

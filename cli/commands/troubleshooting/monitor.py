@@ -44,7 +44,6 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="agent",
-        max_args=0,
         example="rostra monitor -log-level=debug",
     )
 }

@@ -70,6 +70,7 @@ COMMANDS = {
         http_flags="agent",
         second_is_name=True,
         text="NODE2 defaults to the node of the queried agent.",
+        max_args=None,
         example="rostra rtt web-1 db-1",
     )
 }

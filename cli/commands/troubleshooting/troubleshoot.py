@@ -156,7 +156,6 @@ COMMANDS = {
             Flag("ports", f"Ports, separated by commas. Default: {_PORTS}."),
             FORMAT,
         ),
-        max_args=0,
         text="As in Consul, the exit status is 0 even if a port is closed. Routing chooses the source address."
         " An agent also tries its bind_addr, which a firewall may treat differently.",
         example="rostra troubleshoot ports -host=10.0.0.11 -ports=8300,8301",

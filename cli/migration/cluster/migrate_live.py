@@ -160,7 +160,7 @@ _DISCARD_REFUSED = Flag(
 )
 _HOLD = Flag("hold", f"How long clients' writes may wait, up to {HOLD_S_MAX:g}s.", "duration", HOLD_S)
 _EXIT = " Exit status: 0 done, 2 there are obstacles, 1 error."
-_command = partial(Command, http_flags="agent", max_args=0)
+_command = partial(Command, http_flags="agent")
 
 LIVE_COMMANDS = {
     "share-root": _command(

@@ -307,7 +307,6 @@ HOST_COMMANDS = {
             ),
         ),
         http_flags="agent",
-        max_args=0,
         text="Consul's agent keeps running all checks. Rostra's agent uses the Consul token to create a narrower"
         " one, and stores only that. Exit status: 0 attached, 2 attached with a problem, such as a service that"
         " cannot be followed, 1 error." + AS_ROOT,
@@ -334,7 +333,6 @@ HOST_COMMANDS = {
             ),
         ),
         http_flags="agent",
-        max_args=0,
         text="Attaches the host if needed. Consul's agent keeps running, and HTTP requests are relayed to it until the"
         " cut-over. Open connections to Consul are closed once. The host's firewall needs the same rules for the"
         " three new ports as for Consul's. Consul's API must not listen on a Unix socket. Needs nft and ss." + AS_ROOT,
@@ -365,7 +363,6 @@ HOST_COMMANDS = {
         _host,
         (FORMAT,),
         http_flags="agent",
-        max_args=0,
         text="Exit status: 0 no problem, 2 a problem stops the next phase, 1 error.",
         example="rostra migrate host",
     ),

@@ -99,7 +99,6 @@ GRPC = Command(
     _grpc,
     (PREVIEW, Flag("undo", "Return the ports to Consul's agent.", "switch")),
     http_flags="agent",
-    max_args=0,
     text="The host must be fronted, and no Envoy may be connected: drain the Nomad node first." + AS_ROOT,
     example="rostra migrate grpc -preview",
 )

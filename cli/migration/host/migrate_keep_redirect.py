@@ -73,5 +73,6 @@ KEEP_REDIRECT = Command(
     "Restore the redirect of Consul's ports whenever a firewall removes it",
     _keep,
     text="`migrate front` starts this as root. It also closes the connections that reached Consul meanwhile.",
+    max_args=None,
     example="rostra migrate keep-redirect http,127.0.0.1,8500,28500",
 )

@@ -85,7 +85,6 @@ OWN_PORTS = Command(
         Flag("undo", "Restore the redirect, and free the ports for Consul's next restart.", "switch"),
     ),
     http_flags="agent",
-    max_args=0,
     text="The host must be fronted. Run it before and after the restart." + AS_ROOT,
     example="rostra migrate own-ports -preview",
 )

@@ -159,7 +159,6 @@ RETIRE = Command(
         PREVIEW,
     ),
     http_flags="agent",
-    max_args=0,
     text="The host must be fronted, and the sidecars of all hosts moved."
     " The migration must be final, except with -preview. Retire Consul's clients first, and its servers last. If"
     f" the command is interrupted, run it again. It writes Consul's ports to {PORTS_FILE}, next to -out." + AS_ROOT,
