@@ -95,59 +95,25 @@ _NEW = (
     Flag("check", "ID of a check on that node whose failure also invalidates the session.", "texts"),
     FORMAT,
 )
+_EXAMPLES = {"list": "", "node": " web-1", "create": " -name=deploy -ttl=30s"}
 
 COMMANDS = {
-    "list": Command(
-        "session list [options]",
-        "List the sessions that the token may read",
-        _list,
-        (FORMAT,),
+    name: Command(
+        f"session {name} [options] {argument}".rstrip(),
+        summary,
+        run,
+        flags,
         "server",
-        example="rostra session list",
-    ),
-    "node": Command(
-        "session node [options] NODE",
-        "List the sessions of a node",
-        _node,
-        (FORMAT,),
-        "server",
-        max_args=1,
-        example="rostra session node web-1",
-    ),
-    "info": Command(
-        "session info [options] ID",
-        "Show a session",
-        _info,
-        (FORMAT,),
-        "server",
-        max_args=1,
-        example='rostra session info "$SESSION"',
-    ),
-    "create": Command(
-        "session create [options]",
-        "Create a session and print its ID",
-        _create,
-        _NEW,
-        "server",
-        text="Acquire a lock with it: rostra kv put -acquire -session=ID KEY",
-        example="rostra session create -name=deploy -ttl=30s",
-    ),
-    "renew": Command(
-        "session renew [options] ID",
-        "Renew a session's TTL",
-        _renew,
-        (FORMAT,),
-        "server",
-        max_args=1,
-        example='rostra session renew "$SESSION"',
-    ),
-    "destroy": Command(
-        "session destroy [options] ID",
-        "Destroy a session, and release or delete its locked keys",
-        _destroy,
-        (),
-        "server",
-        max_args=1,
-        example='rostra session destroy "$SESSION"',
-    ),
+        "Acquire a lock with it: rostra kv put -acquire -session=ID KEY" if name == "create" else "",
+        len(argument.split()),
+        example=f"rostra session {name}" + _EXAMPLES.get(name, ' "$SESSION"'),
+    )
+    for name, argument, summary, run, flags in (
+        ("list", "", "List the sessions that the token may read", _list, (FORMAT,)),
+        ("node", "NODE", "List the sessions of a node", _node, (FORMAT,)),
+        ("info", "ID", "Show a session", _info, (FORMAT,)),
+        ("create", "", "Create a session and print its ID", _create, _NEW),
+        ("renew", "ID", "Renew a session's TTL", _renew, (FORMAT,)),
+        ("destroy", "ID", "Destroy a session, and release or delete its locked keys", _destroy, ()),
+    )
 }

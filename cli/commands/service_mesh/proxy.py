@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from rostra.cli.api import ApiError, Client, Json, path
-from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, did_you_mean
+from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Run, did_you_mean
 from rostra.cli.commands.shared.local_agent import CONFIG_DIR_FLAG, with_own_token
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, is_terminal, say, tabbed_json
@@ -164,9 +164,8 @@ def _log_level(call: Call) -> None:
     say(f"The Envoy of {call.args[0]} logs at level {call.args[1]} until it restarts")
 
 
-def _run_on_host(command: Command, call: Call) -> int | None:
-    assert command.run is not None
-    return command.run(with_own_token(call, call.args[0] if call.args else ""))
+def _run_on_host(run: Run, call: Call) -> int | None:
+    return run(with_own_token(call, call.args[0] if call.args else ""))
 
 
 _STATUS = (
@@ -176,61 +175,25 @@ _LEVEL = (
     "The agent must run this Envoy. The level applies to all services that share it, until it restarts.\n"
     "At debug and trace, Envoy logs request headers, including any secrets in them."
 )
-
-COMMANDS = {
-    "status": Command(
-        "proxy status [options] [SERVICE]",
-        "Show the state and problems of this host's proxies",
-        _status,
-        (FORMAT,),
-        "agent",
-        _STATUS,
-        1,
-    ),
-    "config": Command(
-        "proxy config [options] SERVICE",
-        "Print a proxy's Envoy configuration as JSON",
-        _config,
-        (ALWAYS_JSON,),
-        "agent",
-        "",
-        1,
-    ),
-    "clusters": Command(
-        "proxy clusters [options] SERVICE",
-        "List a proxy's endpoints as Envoy sees them",
-        _clusters,
-        (FORMAT,),
-        "agent",
-        "Works only for an Envoy that the agent runs.",
-        1,
-    ),
-    "routes": Command(
-        "proxy routes [options] SERVICE",
-        "List a proxy's HTTP routes in the order they are matched",
-        _routes,
-        (FORMAT,),
-        "agent",
-        "",
-        1,
-    ),
-    "log-level": Command(
-        "proxy log-level [options] SERVICE LEVEL",
-        "Set the log level of a proxy's Envoy",
-        _log_level,
-        (),
-        "agent",
-        _LEVEL,
-        2,
-    ),
-}
-
+_CLUSTERS = "Works only for an Envoy that the agent runs."
 _EXAMPLES = {"status": "", "log-level": " web debug"}
+
 COMMANDS = {
-    name: command._replace(
-        run=partial(_run_on_host, command),
-        flags=(*command.flags, CONFIG_DIR_FLAG),
+    name: Command(
+        f"proxy {name} [options] {arguments}",
+        summary,
+        partial(_run_on_host, run),
+        (*flags, CONFIG_DIR_FLAG),
+        "agent",
+        text,
+        len(arguments.split()),
         example=f"rostra proxy {name}{_EXAMPLES.get(name, ' web')}",
     )
-    for name, command in COMMANDS.items()
+    for name, arguments, summary, run, flags, text in (
+        ("status", "[SERVICE]", "Show the state and problems of this host's proxies", _status, (FORMAT,), _STATUS),
+        ("config", "SERVICE", "Print a proxy's Envoy configuration as JSON", _config, (ALWAYS_JSON,), ""),
+        ("clusters", "SERVICE", "List a proxy's endpoints as Envoy sees them", _clusters, (FORMAT,), _CLUSTERS),
+        ("routes", "SERVICE", "List a proxy's HTTP routes in the order they are matched", _routes, (FORMAT,), ""),
+        ("log-level", "SERVICE LEVEL", "Set the log level of a proxy's Envoy", _log_level, (), _LEVEL),
+    )
 }
