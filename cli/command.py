@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rostra.cli.errors import HelpWanted, UsageError
+from rostra.cli.errors import Failed, HelpWanted, UsageError
 from rostra.cli.output import say, tabbed_json
 from rostra.runtime.parsing.flags import BOOLEANS, take_flags
 
@@ -88,6 +88,12 @@ class Call:
 
     def __getitem__(self, flag: str) -> Any:
         return self.flags[flag]
+
+    def required(self, flag: str) -> str:
+        """Return the value of a text flag. Raises Failed, with Consul's message, if it is missing or empty."""
+        if not self.flags[flag]:
+            raise Failed(f"Must specify the -{flag} parameter")
+        return str(self.flags[flag])
 
     @property
     def client(self) -> Client:

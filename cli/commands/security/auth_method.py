@@ -66,12 +66,6 @@ def _list(call: Call, kind: str) -> None:
         say()
 
 
-def _name(call: Call) -> str:
-    if not call["name"]:
-        raise Failed("Must specify the -name parameter")
-    return str(call["name"])
-
-
 def _method(call: Call) -> Json:
     given = {field: call[flag] for flag, field in _OF_METHOD.items() if call.flags.get(flag)}
     if call["max-token-ttl"]:
@@ -83,7 +77,7 @@ def _method(call: Call) -> Json:
 
 
 def _create_method(call: Call) -> None:
-    name = _name(call)
+    name = call.required("name")
     if not call["type"]:
         raise Failed("Missing required '-type' flag")
     with failing("Failed to create new auth method"):
@@ -92,7 +86,7 @@ def _create_method(call: Call) -> None:
 
 
 def _update_method(call: Call) -> None:
-    name = _name(call)
+    name = call.required("name")
     with failing(f"Error updating auth method {name!r}"):
         old = call.client.get(path("acl", "auth-method", name))
         kept = {k: v for k, v in old.items() if k in (("Name", "Type") if call["no-merge"] else _KEPT)}
@@ -101,13 +95,13 @@ def _update_method(call: Call) -> None:
 
 
 def _read_method(call: Call) -> None:
-    name = _name(call)
+    name = call.required("name")
     with failing(f"Error reading auth method {name!r}"):
         _show(call, call.client.get(path("acl", "auth-method", name)))
 
 
 def _delete_method(call: Call) -> None:
-    name = _name(call)
+    name = call.required("name")
     with failing(f"Error deleting auth method {name!r}"):
         call.client.put(path("acl", "auth-method", name), method="DELETE")
     say(f'Auth-method "{name}" deleted successfully')
@@ -115,9 +109,7 @@ def _delete_method(call: Call) -> None:
 
 def _id(call: Call) -> str:
     """Return the full ID of the binding rule that -id, possibly a prefix, selects. Raises Failed."""
-    given = str(call["id"] or "")
-    if not given:
-        raise Failed("Must specify the -id parameter")
+    given = call.required("id")
     if len(given) == 36:
         return given
     with failing("Error determining binding rule ID"):

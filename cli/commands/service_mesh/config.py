@@ -38,8 +38,8 @@ def _write(call: Call) -> None:
 
 
 def _read(call: Call) -> None:
-    kind = _needed(call, "kind")
-    name = _needed(call, "name")
+    kind = call.required("kind")
+    name = call.required("name")
     with failing(f"Error reading config entry {kind}/{name}"):
         say(as_json(call.client.get(path("config", kind, name)), 4))
 
@@ -58,7 +58,7 @@ def _delete(call: Call) -> None:
     if call["filename"]:
         entry = _single([call["filename"]], lambda same: same)
     else:
-        entry = {"Kind": _needed(call, "kind"), "Name": _needed(call, "name")}
+        entry = {"Kind": call.required("kind"), "Name": call.required("name")}
     with failing(f"Error deleting config entry {title(entry)}"):
         answer = _send(call, "DELETE", path("config", entry["Kind"], entry["Name"]), None, _cas(call))
     if answer.text == "false":
@@ -191,12 +191,6 @@ def _single(names: list[str], stored: Callable[[Json], Json | None]) -> Json:
     if len(entries) != 1:
         raise UsageError("this command takes one file; use `rostra config apply` for several")
     return entries[0]
-
-
-def _needed(call: Call, flag: str) -> str:
-    if not call[flag]:
-        raise Failed(f"Must specify the -{flag} parameter")
-    return str(call[flag])
 
 
 def _cas(call: Call) -> dict[str, int]:
