@@ -8,7 +8,7 @@ does not: such a query fails with SERVFAIL, which resolvers do not cache as they
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from rostra.dns.answer import RECORDS_MAX, AnswerPlan, DnsConfig, plan_nothing, plan_service, plan_texts
@@ -55,8 +55,6 @@ class Patience:
     Only the first queries wait: the time starts when the datacenter's watch does.
     """
 
-    age_s = 0.0
-
     def __init__(self, view: LiveRows, wait_s: float | None = None) -> None:
         self._view = view
         self._until = time.monotonic() + (wait_s or PATIENCE_S)
@@ -72,9 +70,6 @@ class Patience:
         finally:
             self._has_waited = True
         return True
-
-    def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
-        return self._view.on_change(callback)
 
 
 def aged(plan: AnswerPlan, age_s: float) -> AnswerPlan | int:

@@ -134,9 +134,7 @@ def _parse_inside(labels: Labels, qtype: int, zone: Labels, datacenter: str) -> 
         return Lookup(Kind(keyword), parts[-1], "", where, zone)
     if keyword == "node":
         return Lookup(Kind.NODE, ".".join(parts), "", where, zone)
-    if keyword == "query":
-        return _parse_query(parts, where, zone)
-    return unknown
+    return _parse_query(parts, where, zone)
 
 
 def _parse_suffix(suffix: Labels, default: str) -> tuple[str | None, str]:

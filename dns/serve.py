@@ -286,7 +286,6 @@ class DnsServer:
         self._tasks.start("wait for a view", self._answer_when_ready(view))
 
     async def _answer_when_ready(self, view: Loading) -> None:
-        waiting: list[tuple[bytes, Reply, bool]] = []
         began = perf_counter()
         try:
             is_ready = await view.ready(READY_TIMEOUT_S)

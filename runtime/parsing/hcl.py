@@ -82,22 +82,16 @@ class Document:
         return self._text.count("\n", 0, offset) + 1, offset - self._text.rfind("\n", 0, offset)
 
 
-def parse_hcl(text: str, file: str = "", *, is_stored: bool = False) -> Document:
-    """Parse HCL text. Text that starts with `{` is JSON, as in Consul. Raises SyntaxProblem.
-
-    Set `is_stored` for text that was accepted and stored earlier. Huge numbers and lone surrogates are then tolerated,
-    because an older version may have allowed them.
-    """
-    if _is_json(text):
-        return parse_json(text, file, is_stored=is_stored)
-    scanner = _Hcl(file, text, is_stored)
+def parse_hcl(text: str, file: str = "") -> Document:
+    """Parse HCL text. Text that starts with `{` is JSON, as in Consul. Raises SyntaxProblem."""
+    scanner = (_Json if _is_json(text) else _Hcl)(file, text)
     scanner.document.value = scanner.top_level()
     return scanner.document
 
 
-def parse_json(text: str, file: str = "", *, is_stored: bool = False) -> Document:
+def parse_json(text: str, file: str = "") -> Document:
     """Parse a JSON object. Raises SyntaxProblem."""
-    scanner = _Json(file, text, is_stored)
+    scanner = _Json(file, text)
     scanner.document.value = scanner.top_level()
     return scanner.document
 
@@ -106,6 +100,9 @@ def parse_entries(text: str, file: str = "", *, is_stored: bool = False) -> Docu
     """Parse like `parse_hcl`, but set `Document.entries`, in which every block is a tuple of its entries.
 
     As in Consul's ACL rules, JSON may have trailing commas, and byte escapes in strings are UTF-8.
+
+    Set `is_stored` for text that was accepted and stored earlier. Huge numbers and lone surrogates are then tolerated,
+    because an older version may have allowed them.
     """
     scanner = (_JsonEntries if _is_json(text) else _HclEntries)(file, text, is_stored)
     scanner.document.entries = scanner.top_level()
@@ -129,7 +126,7 @@ class _Scanner:
     token_pattern: re.Pattern[str]
     space_pattern: re.Pattern[str]
 
-    def __init__(self, file: str, text: str, is_stored: bool) -> None:
+    def __init__(self, file: str, text: str, is_stored: bool = False) -> None:
         self.document = Document(file, text)
         self.is_stored = is_stored
         self.text = text

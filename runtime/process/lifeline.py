@@ -16,7 +16,7 @@ import socket
 import subprocess
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
@@ -175,8 +175,6 @@ class Child:
 def spawn(
     argv: Sequence[str],
     *,
-    env: Mapping[str, str] | None = None,
-    cwd: str | None = None,
     pass_fds: Sequence[int] = (),
     stdout: int | None = None,
     stderr: int | None = None,
@@ -196,8 +194,6 @@ def spawn(
             stdout=stdout,
             stderr=stderr,
             pass_fds=(theirs.fileno(), *pass_fds),
-            env=dict(env) if env is not None else None,
-            cwd=cwd,
         )
         try:
             pidfd = syscalls.pidfd_open(process.pid)

@@ -64,9 +64,9 @@ def _show_expanded(token: Json) -> None:
 
 
 def _show_links(found: Json) -> None:
-    for title, name in (("Policies", "Policies"), ("Roles", "Roles")):
+    for name in ("Policies", "Roles"):
         if links := found.get(name):
-            say(f"{title}:")
+            say(f"{name}:")
             for link in links:
                 say(f"   {link['ID']} - {link['Name']}")
     for title, name, key in (
@@ -405,7 +405,7 @@ def _needs_name(permission: str) -> bool:
     return len(rest) == 1 and resource not in ("acl", "keyring", "mesh", "operator", "peering")
 
 
-def _lint(call: Call, kind: str) -> int:
+def _lint(call: Call) -> int:
     """Check a policy file locally, without an agent."""
     from rostra.acl.rules import BadRule, read_rules
     from rostra.runtime.parsing.hcl import SyntaxProblem, parse_entries
@@ -638,7 +638,7 @@ def _commands() -> dict[str, Command]:
     found["policy lint"] = Command(
         "acl policy lint FILE",
         "Check a policy file for errors and rules that have no effect",
-        lambda call: _lint(call, "policy"),
+        _lint,
         (FORMAT,),
         example="rostra acl policy lint web.hcl",
         max_args=1,
