@@ -88,11 +88,7 @@ class Semaphore:
         self.limit = limit
         self.key = below(prefix, ".lock")
         self._prefix = below(prefix, "")
-        _put(client, self._own_key, b"", acquire=session.id, flags=SEMAPHORE_FLAGS)
-
-    @property
-    def _own_key(self) -> str:
-        return self._prefix + self.session.id
+        _put(client, self._prefix + session.id, b"", acquire=session.id, flags=SEMAPHORE_FLAGS)
 
     def read(self, index: int, wait_s: float, **how: str) -> tuple[list[KvEntry], int]:
         """Return the entries under the prefix and their index, blocking like `Lock.read`."""

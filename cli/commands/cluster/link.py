@@ -92,7 +92,8 @@ def _status(call: Call) -> int:
     found = [one for one in _links(call) if not call.args or one["Name"] == call.args[0]]
     if call.args and not found:
         raise Failed(f"There is no link to {call.args[0]}: see `rostra link list`")
-    diagnosis = _diagnosis(call)
+    with failing("Failed to read the state of replication"):
+        diagnosis = call.client.find(path("internal", "link-diagnosis")) or {}
     names = {one["Name"] for one in found}
     diagnosed = [one for one in diagnosis.get("Links", ()) if one["Name"] in names]
     import_problems = {one["Name"]: one["ImportProblem"] for one in diagnosed if one.get("ImportProblem")}
@@ -117,11 +118,6 @@ def _status(call: Call) -> int:
     needed = [one for one in found if one["Name"] not in optional]
     are_links_healthy = not import_problems and all(one["State"] == "active" and not one["Reason"] for one in needed)
     return 0 if are_links_healthy and not is_failing and all(one["Healthy"] for one in secondaries.values()) else 2
-
-
-def _diagnosis(call: Call) -> Json:
-    with failing("Failed to read the state of replication"):
-        return dict(call.client.find(path("internal", "link-diagnosis")) or {})
 
 
 def _replication(call: Call, diagnosed: Json | None) -> Json:

@@ -56,7 +56,9 @@ def _import(call: Call) -> None:
 def _status(call: Call) -> int:
     found = _get_status(call)
     if not call.print_if_json(found):
-        _say_status(found)
+        _say_roots(found)
+        say(_step_of(found))
+        _say_stragglers(found)
     return 0 if found["Health"] == "passing" else 2
 
 
@@ -119,12 +121,6 @@ def _say_plan(found: CaStatus) -> None:
     )
     _say_stragglers(found)
     say("Nothing was changed.")
-
-
-def _say_status(found: CaStatus) -> None:
-    _say_roots(found)
-    say(_step_of(found))
-    _say_stragglers(found)
 
 
 def _say_roots(found: CaStatus) -> None:

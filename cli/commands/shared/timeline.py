@@ -60,12 +60,8 @@ def _show(
         if filters.get("deleted") == "":
             note("To list fewer changes, add -deleted, -kind or -service.")
     else:
-        note(f"The health history reaches back to {_seconds(found['HealthBegins'])}.")
+        note(f"The health history reaches back to {found['HealthBegins'][:19]}Z.")
     return entries
-
-
-def _seconds(time: str) -> str:
-    return f"{time[:19]}Z"
 
 
 def _health_cells(entry: Entry) -> list[str]:

@@ -36,6 +36,7 @@ BATCH = 64
 BATCH_BYTES = 256 * 1024
 BUILT_IN = "00000000-0000-0000-0000-00000000000"
 HIDDEN = "<hidden>"
+ENTRY_KINDS = [kind.name for kind in KINDS.values() if kind.since != "Rostra" and kind.name != INTENTIONS]
 _OF_A_CLUSTER = ("CreateIndex", "ModifyIndex", "Hash")
 _LACKS_FEATURE = ("ACL support disabled", "invalid config entry kind", "must be enabled")
 
@@ -526,10 +527,7 @@ class ConfigEntries(Resource[Json, Json]):
     name = "configuration entries"
     can_prune = is_linked = True
     batch = 100_000
-
-    def __init__(self, source: Client, target: Client) -> None:
-        super().__init__(source, target)
-        self._kinds = ENTRY_KINDS
+    _kinds = ENTRY_KINDS
 
     def listed(self, client: Client) -> dict[str, Json]:
         """List a cluster's configuration entries. Call this for Consul first.
@@ -654,7 +652,6 @@ RESOURCES = (
     *(Policies, Roles, AuthMethods, BindingRules, Tokens, Keys, ExternalNodes),
     *(ConfigEntries, JwtRequirements, Intentions, IntentionsMeta, Queries, AgentServices),
 )
-ENTRY_KINDS = [kind.name for kind in KINDS.values() if kind.since != "Rostra" and kind.name != INTENTIONS]
 #: Consul's kinds that Rostra lacks, or has with another meaning.
 _OTHER_KINDS = ("sameness-group", "control-plane-request-limit", "rate-limit")
 
