@@ -238,7 +238,7 @@ class EnvoyProxy(FollowedProxy):
         proxy = with_defaults(settings_of(self.row), self._of_entries)
         sites = Sites(self._of_entries, here, self._destination)
         config = self._usable(proxy_config.PROXY, proxy)
-        traffic = Traffic(kind, self._own._replace(config=config), has_pages=not self.setting.by_hand)
+        traffic = Traffic(kind, self._own._replace(config=config), has_pages=not self.setting.is_started_by_hand)
         if kind == SIDECAR:
             proxy = self._owner.with_agent_settings(proxy)
             traffic = self._of_sidecar(traffic, proxy, here, sites)
@@ -257,7 +257,7 @@ class EnvoyProxy(FollowedProxy):
             may_run_scripts=self.setting.takes_hatches and self._owner.takes_hatches,
         )
         linked = {one.inbound.service: one.inbound.entries for one in traffic.linked}
-        engines = ENVOY_SIDECARS if self.setting.by_hand else SIDECARS
+        engines = ENVOY_SIDECARS if self.setting.is_started_by_hand else SIDECARS
         settings = ProxySettings(self.row, proxy, self._own.entries, engines, linked)
         return Resolved(config, [], True, traffic, self._telemetry(), settings=settings, blocked=tuple(sites.blocked))
 
@@ -275,10 +275,10 @@ class EnvoyProxy(FollowedProxy):
         placement = self._owner.placement_of(self.row.id)
 
         def step(listener: Json) -> Step:
-            return Step.ENVOY if self.setting.by_hand else step_of(placement, proxy, listener)
+            return Step.ENVOY if self.setting.is_started_by_hand else step_of(placement, proxy, listener)
 
         def is_leaving(listener: Json) -> bool:
-            return not self.setting.by_hand and not uses_envoy(proxy, listener)
+            return not self.setting.is_started_by_hand and not uses_envoy(proxy, listener)
 
         # A listener that moves to the built-in proxy keeps its protocol and chain. With new ones, Envoy's open
         # connections would be left with routes that are no longer updated, and so with outdated intentions.
@@ -323,12 +323,12 @@ class EnvoyProxy(FollowedProxy):
         is_registered = bool((self.row.proxy or {}).get("expose", {}).get("paths"))
         for path in proxy.get("expose", {}).get("paths", ()):
             port = path.get("listener_port")
-            rows = (one.row for one in self._owner.local.services.values())
+            taken = (used for one in self._owner.local.services.values() for _, used in ports_of(one.row))
             if not port or "path" not in path:
                 self._warn("an exposed path needs a Path and a ListenerPort")
             elif not is_registered and path.get("local_path_port") not in (None, proxy.get("local_service_port")):
                 self._warn(f"{path['path']} is not exposed: only a registration may name another local port")
-            elif not self.setting.by_hand and any(port == taken for row in rows for _, taken in ports_of(row)):
+            elif not self.setting.is_started_by_hand and port in taken:
                 self._warn(f"{path['path']} is not exposed: a service of this host has the port {port}")
             else:
                 yield path

@@ -168,7 +168,7 @@ class Setting(NamedTuple):
     """Settings of one connected Envoy and its host."""
 
     #: Such an Envoy serves all listeners of its proxy, so that none is left to the built-in proxy.
-    by_hand: bool = False
+    is_started_by_hand: bool = False
     takes_hatches: bool = False
     node_meta: dict[str, str] = {}
     loopbacks: tuple[str, ...] = ()

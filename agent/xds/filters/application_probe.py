@@ -41,7 +41,7 @@ def error_file(scope: str) -> str:
 def _is_down(own: Own, host: str, application: Address) -> Json:
     family, rest = _socket_address(host, application.port, application.path)
     escaped = "".join(f"\\{byte}" for byte in struct.pack("=H", family) + rest)
-    file = "nil" if own.setting.by_hand else f'"{error_file(own.scope)}"'
+    file = "nil" if own.setting.is_started_by_hand else f'"{error_file(own.scope)}"'
     script = f'local FAMILY = {family:d}\nlocal ADDRESS = "{escaped}"\nlocal ERROR_FILE = {file}\n{_script()}'
     probe = extension("string_matcher.lua.v3.Lua", source_code={"inline_string": script})
     return {"single_predicate": {"input": PORT, "value_match": {"custom": probe}}}

@@ -84,7 +84,7 @@ def of_upstream(own: Own, outbound: Outbound, node: Json) -> Plan:
     may_fail_over = "Failover" in node["Resolver"] or any("Query" in route.target for route in routes)
     has_several_targets = len({route.name for route in routes}) > 1
     # An Envoy that resolves host names itself has no lists for them, and needs attempts instead.
-    return ACROSS_SITES if may_fail_over or has_several_targets or own.setting.by_hand else TO_ONE_SITE
+    return ACROSS_SITES if may_fail_over or has_several_targets or own.setting.is_started_by_hand else TO_ONE_SITE
 
 
 def to_socket(timeout_ns: int) -> Json:

@@ -240,7 +240,7 @@ def add_cluster(
         settings = defaults.with_connecting_limit(settings, compiled.own.setting.connections_max, listed)
         if not ejects:
             settings = settings | {"outlier_detection": _NO_EJECTION}
-            if compiled.own.setting.by_hand and not has_only_addresses:  # it gets no lists
+            if compiled.own.setting.is_started_by_hand and not has_only_addresses:  # it gets no lists
                 settings["outlier_detection"] = _EJECTION_WITHOUT_LISTS
             elif not is_small:
                 settings["outlier_detection"] = _BRIEF_EJECTION

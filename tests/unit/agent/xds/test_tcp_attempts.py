@@ -186,6 +186,6 @@ def test_attempts_at_other_instances_leave_descriptors_free(kind, count, files):
 def test_envoy_that_resolves_names_itself_may_eject_all_instances_but_one():
     named = (tuple(Endpoint(f"{name}.example.com", 1) for name in "abc"),)
 
-    (cluster,) = bodies(compile_upstream("local", named, by_hand=True), CLUSTERS)
+    (cluster,) = bodies(compile_upstream("local", named, is_started_by_hand=True), CLUSTERS)
 
     assert 100 * 2 / 3 < cluster["outlier_detection"]["max_ejection_percent"] < 100
