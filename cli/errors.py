@@ -45,7 +45,20 @@ def failing_on_os_error(what: str = "") -> Iterator[None]:
     try:
         yield
     except OSError as e:
-        raise Failed(f"{what or e.filename}: {e.strerror}") from None
+        subject = what or e.filename
+        raise Failed(f"{subject}: {e.strerror}" if subject else str(e.strerror)) from None
+
+
+@contextmanager
+def failing_on_local_error() -> Iterator[None]:
+    """Turn a RostraError or an OSError in the block into a failure. It is for commands that work without an agent."""
+    from rostra.wire.errors import RostraError
+
+    try:
+        with failing_on_os_error():
+            yield
+    except RostraError as e:
+        raise Failed(e.message) from None
 
 
 class HelpWanted(Exception):

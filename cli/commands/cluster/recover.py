@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.cluster import recover_compare, recover_rebuild
-from rostra.cli.errors import Failed, UsageError
+from rostra.cli.errors import Failed, UsageError, failing_on_local_error
 from rostra.cli.output import note, say
 from rostra.runtime.parsing.inputs import read_text
 from rostra.wire.errors import RostraError
@@ -54,7 +54,7 @@ def _apply(call: Call) -> None:
     if foreign := [f.path for f in found if f.cluster_id not in ("", keep.cluster_id)]:
         raise Failed(f"{', '.join(foreign)}: of another cluster than {keep.path} ({keep.cluster_id})")
     plan = plan_recovery(found)[0]
-    try:
+    with failing_on_local_error():
         if call["members"]:
             names = [name.strip() for name in call["members"].split(",") if name.strip()]
             members = members_by_name(plan, keep, names)
@@ -62,10 +62,6 @@ def _apply(call: Call) -> None:
             members = members_by_peers_json(plan, keep, read_text(call["peers"]), call["peers"])
         change = choose(plan, keep, members, call["lose"])
         backup = write(change)
-    except RostraError as e:
-        raise Failed(e.message) from None
-    except OSError as e:
-        raise Failed(f"{e.filename}: {e.strerror}") from None
     _say(describe_change(change, plan, backup))
 
 

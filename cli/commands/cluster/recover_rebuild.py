@@ -22,13 +22,12 @@ from rostra.cli.commands.cluster import recover_compare
 from rostra.cli.commands.cluster.recovery_key import KEY_FLAG
 from rostra.cli.commands.cluster.snapshot import opened_with_key
 from rostra.cli.commands.setup.init import FILE_NAME, OFFLINE_START, start_in_background
-from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.errors import Failed, UsageError, failing, failing_on_local_error
 from rostra.cli.output import despite_output_errors, joined, note, say, warn
 from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.parsing.inputs import read_secret
 from rostra.wire.conventions.site_changes import describe, to_json
-from rostra.wire.errors import RostraError
 
 if TYPE_CHECKING:
     from rostra.agent.config import Config
@@ -55,7 +54,7 @@ def _rebuild(call: Call) -> None:
 
     if not call.args or not call["recovery-key"]:
         raise UsageError("give the recovery key and the snapshot: -recovery-key=FILE SNAPSHOT")
-    with failing("Nothing was changed"), _reported():
+    with failing("Nothing was changed"), failing_on_local_error():
         saved = opened_with_key(call)
         origin = saved.origin
         losses = recover_compare.compare(saved, call["client-report"])
@@ -72,7 +71,7 @@ def _rebuild(call: Call) -> None:
         invitation = rebuild.add_join_token(others) if others > 0 else b""
     for line in recover_compare.describe(losses):
         note(line)
-    with failing("Error rebuilding the server"), _reported():
+    with failing("Error rebuilding the server"), failing_on_local_error():
         server = _write_files(call, config, new_text, rebuild, tokens)
     say(f"Rebuilt cluster {origin.cluster_id} from snapshot {origin.id}, with {config.node_name} as its only server.")
     if about_sites:
@@ -333,16 +332,6 @@ def _as_owner_of(directory: Path) -> Iterator[None]:
     finally:
         os.seteuid(0)
         os.setegid(group)
-
-
-@contextmanager
-def _reported() -> Iterator[None]:
-    try:
-        yield
-    except RostraError as e:
-        raise Failed(e.message) from None
-    except OSError as e:
-        raise Failed(f"{e.filename}: {e.strerror}" if e.filename else str(e.strerror)) from None
 
 
 COMMAND = Command(

@@ -10,7 +10,7 @@ from pathlib import Path
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.timeline import TIME_RANGE, check_time_range, time_range
-from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.errors import Failed, UsageError, failing, failing_on_os_error
 from rostra.cli.output import as_json, columns, note, say
 from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.runtime.observability.escape import escape
@@ -70,12 +70,11 @@ def _export(call: Call) -> None:
     count = -1
     partial = target.with_name(f"{target.name}.partial")
     try:
-        with partial.open("wb") as file:
-            for count, line in enumerate(_lines(call, limit=0)):  # noqa: B007
-                file.write(line + b"\n")
-        partial.rename(target)
-    except OSError as e:
-        raise Failed(f"{e.filename}: {e.strerror}") from None
+        with failing_on_os_error():
+            with partial.open("wb") as file:
+                for count, line in enumerate(_lines(call, limit=0)):  # noqa: B007
+                    file.write(line + b"\n")
+            partial.rename(target)
     finally:
         partial.unlink(missing_ok=True)
     say(f"{count} entries in {target}. Verify them on any host with: rostra audit verify {target}")
