@@ -22,7 +22,7 @@ from rostra.agent.http.reading.read_headers import anonymous
 from rostra.agent.http.reading.read_options import blocking_wait_s
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import dump_kv
-from rostra.server.state.key_value.kv_changes import PrefixIndex
+from rostra.server.state.key_value.kv import PrefixIndex
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.methods.kv import KV_CHANGES, PAGE_KEYS_MAX, ChangesPage, ChangesRequest
 from rostra.wire.reasons import Reason

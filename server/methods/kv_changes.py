@@ -24,7 +24,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, handle, method_table
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.rows import KVRow
-from rostra.server.state.key_value.kv_changes import PrefixIndex
+from rostra.server.state.key_value.kv import PrefixIndex
 from rostra.server.state.tables import Tables
 from rostra.server.state.transfer.migration import phase_of
 from rostra.wire.caller import Caller

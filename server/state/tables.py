@@ -32,7 +32,6 @@ from rostra.server.state.federation.replication import ReplicationResource
 from rostra.server.state.federation.site_trust import SiteTrustResource
 from rostra.server.state.history.resource import HistoryResource
 from rostra.server.state.key_value.kv import KVResource
-from rostra.server.state.key_value.kv_changes import KVChangesResource
 from rostra.server.state.key_value.lock import LockResource
 from rostra.server.state.key_value.session import SessionResource
 from rostra.server.state.key_value.txn import TransactionResource
@@ -56,7 +55,6 @@ from rostra.server.state.transfer.restore import ReplacementResource
 
 class Tables(
     KVResource,
-    KVChangesResource,
     CatalogResource,
     HealthResource,
     SessionResource,

@@ -18,8 +18,7 @@ from rostra.agent.context import CurrentConfig
 from rostra.agent.http.server.app import HttpServer
 from rostra.agent.routes import all_routes
 from rostra.server.methods import kv_changes
-from rostra.server.state.key_value.kv import SetKey
-from rostra.server.state.key_value.kv_changes import PrefixIndex
+from rostra.server.state.key_value.kv import PrefixIndex, SetKey
 from rostra.server.state.membership.cluster import ReapTombstones
 from rostra.server.state.transfer.migration import BeginMigration
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, acl_cluster, manage

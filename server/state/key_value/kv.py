@@ -19,6 +19,7 @@ from sortedcontainers import SortedList
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import RecordingAuthorizer
+from rostra.server.state.access.acl import PERMISSIONS_KEY
 from rostra.server.state.engine.cursors import merge, scan_prefix
 from rostra.server.state.engine.effects import TreeDeleted
 from rostra.server.state.engine.lookups import Lookups
@@ -222,7 +223,34 @@ class KeyNames(Struct, Listing, frozen=True):
         return can.key_read(key)
 
 
-class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(GetKey, ListKeys, KeyNames)):
+class PrefixIndex(Struct, UnfilteredQuery, frozen=True):
+    """Query {"": (index,)}: the last write, restore or ACL change that may have affected a listing of `prefix`.
+
+    A change-only watch waits on it. `server/methods/kv_changes.py` finds the changes themselves.
+    """
+
+    kind: ClassVar[str] = "kv.prefix-index"
+    only_key: ClassVar[str] = ""
+    prefix: str
+
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
+        return can.key_list(self.prefix)
+
+    def keys(self, view: View) -> list[str]:
+        view.reads("kvdir:" + directory_of(self.prefix))
+        view.reads(PERMISSIONS_KEY)
+        return [self.only_key]
+
+    def row(self, view: View, key: str) -> tuple[int] | None:
+        return (self.index(view.tables),) if key == self.only_key else None
+
+    def index(self, tables: Tables) -> int:
+        view = View(tables)
+        self.keys(view)
+        return view.index
+
+
+class KVResource(Resource, commands=(SetKey, DeleteKey, DeleteTree), queries=(GetKey, ListKeys, KeyNames, PrefixIndex)):
     """The KV table, and the tombstones that keep the index of each deletion until they are reaped."""
 
     def declare(self) -> None:
