@@ -175,11 +175,10 @@ class GetKey(Struct, UnfilteredQuery, frozen=True):
         return view.tables.kv.get(key) if key == self.key else None
 
 
-class ListKeys(Struct, Listing, frozen=True):
-    """Query {key: KVRow} of all keys that begin with `prefix`."""
+class _KeyListing(Listing):
+    """A listing of the keys with a prefix. A caller sees those that it may read."""
 
-    kind: ClassVar[str] = "kv.list"
-    prefix: str
+    __slots__ = ()
 
     def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.key_list(self.prefix)
@@ -188,14 +187,21 @@ class ListKeys(Struct, Listing, frozen=True):
         view.reads_prefix(self.prefix)
         return scan_prefix(view.tables.kv_names, self.prefix)
 
-    def row(self, view: View, key: str) -> KVRow | None:
-        return view.tables.kv.get(key) if key.startswith(self.prefix) else None
-
-    def visible(self, can: Authorizer, key: str, row: KVRow) -> bool:
+    def visible(self, can: Authorizer, key: str, row: object) -> bool:
         return can.key_read(key)
 
 
-class KeyNames(Struct, Listing, frozen=True):
+class ListKeys(Struct, _KeyListing, frozen=True):
+    """Query {key: KVRow} of all keys that begin with `prefix`."""
+
+    kind: ClassVar[str] = "kv.list"
+    prefix: str
+
+    def row(self, view: View, key: str) -> KVRow | None:
+        return view.tables.kv.get(key) if key.startswith(self.prefix) else None
+
+
+class KeyNames(Struct, _KeyListing, frozen=True):
     """Query {key: (key,)} of all keys that begin with `prefix`.
 
     With a `separator`, a server may send a common prefix in place of keys that are equal up to the separator. The
@@ -209,18 +215,8 @@ class KeyNames(Struct, Listing, frozen=True):
     def for_reader(self, can: Authorizer) -> KeyNames | Folders:
         return (folders_for(can, self.prefix, self.separator) or self) if self.separator else self
 
-    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
-        return can.key_list(self.prefix)
-
-    def keys(self, view: View) -> Iterator[str]:
-        view.reads_prefix(self.prefix)
-        return scan_prefix(view.tables.kv_names, self.prefix)
-
     def row(self, view: View, key: str) -> tuple[str] | None:
         return (key,) if key.startswith(self.prefix) and key in view.tables.kv.rows else None
-
-    def visible(self, can: Authorizer, key: str, row: tuple[str]) -> bool:
-        return can.key_read(key)
 
 
 class PrefixIndex(Struct, UnfilteredQuery, frozen=True):
@@ -404,7 +400,7 @@ def remove_row(tx: Tx, key: str, ending: Ending = DELETED) -> None:
 # Lists keys up to a separator, at a cost that follows the number of folders and not of the keys in them.
 
 
-class Folders(Struct, Listing, frozen=True):
+class Folders(Struct, _KeyListing, frozen=True):
     """The form in which a server evaluates `KeyNames` with a separator. It is never sent.
 
     A row is one key, or a *group*: a prefix that stands for all keys that begin with it. A group is normally a folder.
@@ -419,9 +415,6 @@ class Folders(Struct, Listing, frozen=True):
     #: Sorted names, no prefix of which may be a group.
     stems: tuple[str, ...]
 
-    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
-        return can.key_list(self.prefix)
-
     def keys(self, view: View) -> Iterator[str]:
         view.reads_prefix(self.prefix)
         return self._skipping(view.tables.kv_names)
@@ -433,9 +426,6 @@ class Folders(Struct, Listing, frozen=True):
             return (key,)
         has_keys = self._group_of(key) and next(view.tables.kv_names.irange(key), "").startswith(key)
         return (key,) if has_keys else None
-
-    def visible(self, can: Authorizer, key: str, row: tuple[str]) -> bool:
-        return can.key_read(key)
 
     def row_key(self, changed: str) -> str:
         return self._group_of(changed) or changed
