@@ -17,7 +17,7 @@ from rostra.connect_proxy.snapshot import Action, Rule, Site
 from rostra.mesh.kinds.intentions import intentions_of
 from rostra.runtime.tls.anchors import pooled_anchors
 from rostra.server.state.engine.rows import ConfigEntryRow, RootRow, read_row
-from rostra.server.state.federation.export_targets import ExportedPeers
+from rostra.server.state.federation.exports import ExportedPeers
 from rostra.server.state.federation.site_trust import SiteTrustRow, SiteTrusts
 from rostra.server.state.mesh.peer_intention import PeerIntentions
 

@@ -10,7 +10,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.intentions import intentions_of
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import ConfigEntryRow, IntentionRow, read_row
-from rostra.server.state.federation.export_targets import ExportedPeers
+from rostra.server.state.federation.exports import ExportedPeers
 from rostra.server.state.federation.site_trust import SiteTrustRow, SiteTrusts
 from rostra.server.state.mesh.intention import IntentionsFor
 from rostra.server.state.mesh.peer_intention import PeerIntentions

@@ -13,7 +13,6 @@ from rostra.server.state.discovery.event import EventResource
 from rostra.server.state.discovery.health import HealthResource
 from rostra.server.state.discovery.health_guard import GuardResource
 from rostra.server.state.discovery.prepared_query import QueryResource
-from rostra.server.state.federation.export_targets import ExportTargetResource
 from rostra.server.state.federation.exports import ExportResource
 from rostra.server.state.federation.imported import ImportResource
 from rostra.server.state.federation.independence import IndependenceResource
@@ -94,7 +93,6 @@ class Tables(
     MigrationResource,
     ImportResource,
     PeerCatalogResource,
-    ExportTargetResource,
     SiteTrustResource,
     PeerIntentionResource,
     HistoryResource,

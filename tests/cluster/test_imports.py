@@ -16,7 +16,7 @@ from rostra.server.federation.imports import importer, parts
 from rostra.server.federation.imports.protocol import VERB, Quota
 from rostra.server.state.discovery.catalog import Deregister
 from rostra.server.state.discovery.health import ServiceInstances
-from rostra.server.state.federation.export_targets import ExportedPeers
+from rostra.server.state.federation.exports import ExportedPeers
 from rostra.server.state.federation.imported import (
     IMPORTED,
     NOT_EXPORTED,

@@ -19,7 +19,7 @@ from rostra.agent.views.api_json import Shape
 from rostra.connect_proxy.snapshot import Site
 from rostra.mesh.entries import MESH_KEY
 from rostra.server.state.engine.rows import IntentionRow, RootRow, read_row
-from rostra.server.state.federation.export_targets import ExportedPeers
+from rostra.server.state.federation.exports import ExportedPeers
 from rostra.server.state.federation.site_trust import SiteTrusts
 from rostra.server.state.mesh.ca import Roots
 from rostra.server.state.mesh.config_entry import ConfigEntries

@@ -26,8 +26,7 @@ from rostra.server.state.discovery.health import ConnectInstances, ServiceInstan
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.resource import Pair
 from rostra.server.state.engine.transaction import View
-from rostra.server.state.federation.export_targets import local_targets
-from rostra.server.state.federation.exports import NEVER_EXPORTED, WATCH_KEY, Exported, exported_to
+from rostra.server.state.federation.exports import NEVER_EXPORTED, WATCH_KEY, Exported, exported_to, local_targets
 from rostra.server.state.federation.imported import (
     CHAIN,
     CONNECT,

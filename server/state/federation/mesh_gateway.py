@@ -25,8 +25,7 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.resource import Pair, Resource
 from rostra.server.state.engine.rows import ServiceRow
 from rostra.server.state.engine.transaction import PublicQuery, UnfilteredQuery, View
-from rostra.server.state.federation.export_targets import local_targets
-from rostra.server.state.federation.exports import exported_to
+from rostra.server.state.federation.exports import exported_to, local_targets
 from rostra.server.state.federation.link import ACCEPTED, WATCH_KEY
 from rostra.server.state.mesh.config_entry import EXPORTS_KEY, ROUTING_KINDS, find_entry
 from rostra.wire.errors import Conflict
