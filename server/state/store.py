@@ -37,8 +37,7 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.transaction import Key, Tx, View
 from rostra.server.state.engine.watch_keys import parent_directories, watch_key_hash
-from rostra.server.state.federation.owned_writes import record_owned_write
-from rostra.server.state.federation.primary_owned import OWNED_KINDS
+from rostra.server.state.federation.primary_owned import OWNED_KINDS, record_owned_write
 from rostra.server.state.history.recording import record_keys, record_objects
 from rostra.server.state.history.timeline import LISTED_TABLES, PendingEntries
 from rostra.server.state.isolation import Isolation, PartlyApplied

@@ -14,8 +14,10 @@ from rostra.server.state.access.acl import (
     TokenRow,
 )
 from rostra.server.state.engine.lookups import Lookups
-from rostra.server.state.engine.transaction import Tables
+from rostra.server.state.engine.transaction import Tables, Tx
+from rostra.server.state.federation.independence import is_newly_independent, record_independence
 from rostra.server.state.federation.primary import followed, has_reached_primary, is_site_entry
+from rostra.server.state.federation.terms import record_change_in_term
 from rostra.server.state.history.undo import UndoWrite
 from rostra.server.state.mesh.config_entry import ONLY, ChangeEntries
 from rostra.server.state.mesh.intention import DeleteIntention, SetIntention
@@ -81,3 +83,10 @@ def check_not_for_primary(command: object, tables: Tables, primary: str, now_ms:
     elif is_for_primary(command, tables):
         refusal = NoLeader if followed(tables) else Conflict
         raise refusal(f"this datacenter follows {primary}, and only the primary can make this change; nothing was done")
+
+
+def record_owned_write(tx: Tx) -> None:
+    """Record the site's independence and its term's last change, after a successful command of `OWNED_KINDS`."""
+    if is_newly_independent(tx.tables):
+        record_independence(tx)
+    record_change_in_term(tx)
