@@ -19,7 +19,7 @@ from rostra.server.state.federation.link import ACTIVE, LINKS_MAX, LinkRow, Link
 from rostra.server.state.federation.primary import Primary, PrimaryRow
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, RostraError
-from rostra.wire.methods.link_diagnosis import LINK_SITE_STATE, SiteState
+from rostra.wire.methods.links import LINK_SITE_STATE, SiteState
 
 #: The time limit of the concurrent requests to other sites and to the leader. `rostra doctor` waits 2 s in all.
 ASK_S = 1.4

@@ -20,7 +20,7 @@ from rostra.server.state.federation.outdated_nodes import is_outdated, mesh_inst
 from rostra.wire.caller import Caller
 from rostra.wire.conventions.serving import serves
 from rostra.wire.methods import NoArguments
-from rostra.wire.methods.link_diagnosis import LINK_SITE_STATE, SiteState
+from rostra.wire.methods.links import LINK_SITE_STATE, SiteState
 
 #: At most this many mesh gateways of a site are counted, because another site chooses how many it announces.
 COUNTED_MAX = 64

@@ -1,11 +1,11 @@
-"""RPC methods that make and remove links to other datacenters."""
+"""RPC methods that make, inspect and remove links to other datacenters."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
-from rostra.wire.methods import Done, Method
+from rostra.wire.methods import Done, Method, NoArguments, ReadMethod
 from rostra.wire.own_server import OwnServer
 
 
@@ -72,3 +72,42 @@ _CONFIGURED = OwnServer("Permission denied: only the agent of this server links 
 #: For `link_token` and `retry_join_wan`. Only the agent on the server's host may call these, and it needs no ACL token.
 LINK_ESTABLISH_CONFIGURED = Method[GivenLinkToken, LinkAttempt]("link.establish-configured", _CONFIGURED)
 LINK_JOIN_CONFIGURED = Method[WanAddress, LinkAttempt]("link.join-configured", _CONFIGURED)
+
+
+class LinkViewRequest(TypedDict):
+    datacenter: str
+    version: int  # the reply waits until the view has another version, or for a few seconds
+
+
+class LinkView(TypedDict):
+    """One server's view of a link."""
+
+    version: int
+    is_connected: bool
+    rtt_s: float | None
+    card: bytes  # the other site's card in msgpack, or b""
+    is_current: bool  # the server that sent the card knows a leader
+    problem: str  # why the last connection or attempt failed
+
+
+#: With this, the servers of one site tell each other about their connections to another site.
+LINK_VIEW = ReadMethod[LinkViewRequest, LinkView]("link.view")
+
+
+class SiteState(TypedDict):
+    level: int  # the cluster's feature level
+    primary: str  # "" at an independent site
+    blocked_tokens: int
+    local_denies: int
+    #: By linked site, and "" for this one: its healthy mesh gateways, and all of them.
+    gateways: NotRequired[dict[str, tuple[int, int]]]
+    #: By linked site: the services that it exports only in part or not at all, because of the quota.
+    withheld: NotRequired[dict[str, int]]
+    #: The nodes with instances in the mesh whose agents are too old for calls from other sites.
+    outdated_nodes: NotRequired[list[str]]
+    #: The introduced links to other secondaries that have never been connected.
+    optional_links: NotRequired[list[str]]
+
+
+#: For the link tests of `rostra doctor`.
+LINK_SITE_STATE = ReadMethod[NoArguments, SiteState]("link.site-state")

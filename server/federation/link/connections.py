@@ -44,7 +44,7 @@ from rostra.server.state.federation.link import ACCEPTED, CONFLICT, PENDING, WAI
 from rostra.server.state.federation.link_admission import REMOVED
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied, NotFound, RostraError
-from rostra.wire.methods.link_view import LINK_VIEW, LinkView, LinkViewRequest
+from rostra.wire.methods.links import LINK_VIEW, LinkView, LinkViewRequest
 from rostra.wire.rpc import RpcClient, Served
 from rostra.wire.transport.frames import pack
 

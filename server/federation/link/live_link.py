@@ -22,7 +22,7 @@ from rostra.server.state.federation.link import ACCEPTED, LinkRow
 from rostra.server.state.federation.primary import PrimaryRow
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import BadRequest, Conflict, Denied, Internal, NoLeader, TooLarge
-from rostra.wire.methods.link_view import LinkView
+from rostra.wire.methods.links import LinkView
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import RpcClient, Served
 from rostra.wire.transport.frames import unpack_first
