@@ -7,12 +7,11 @@ site that has one. A request is handed off at most once, and never passes throug
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Protocol
 
 from rostra.runtime.concurrency.tasks import wait_at_most
+from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.node.authorizers import TokenAuthorizers, TokenBlocked
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.access.acl import TokenRow
@@ -30,20 +29,10 @@ TOKEN_CHECK_S = 0.5
 UNREACHABLE = "Remote DC has no server currently reachable"
 
 
-class Connections(Protocol):
-    """The part of `LinkConnections` that routing uses."""
-
-    def client(self, datacenter: str) -> RpcClient | None: ...
-
-    def neighbours(self, datacenter: str) -> Sequence[tuple[str, RpcClient]]: ...
-
-    async def changed(self) -> None: ...
-
-
 class Router:
     """Routes requests to other datacenters. `authorizers` is None without ACLs."""
 
-    def __init__(self, node: ServerNode, connections: Connections, authorizers: TokenAuthorizers | None) -> None:
+    def __init__(self, node: ServerNode, connections: LinkConnections, authorizers: TokenAuthorizers | None) -> None:
         self._node = node
         self._connections = connections
         self._authorizers = authorizers
