@@ -73,7 +73,6 @@ async def test_peers_with_the_same_datacenter_get_nothing_but_their_own_verbs_an
         router = at.server("b").parts.federation.router
         with pytest.raises(NoLeader, match="No path to datacenter"):
             await router.route("a")
-        assert await router.route("a", or_peer=True) is theirs.client("a")
 
         await at.call("a", "peering.delete", name="b")
         await at.call("a", "peering.delete", name="dc2")

@@ -213,8 +213,6 @@ class Inbound:
     def __init__(self, node: ServerNode) -> None:
         self._node = node
         self.verbs: dict[str, Verb] = {"write": self._write, "act": self._call, "stream": self._stream}
-        #: The verbs that peers may use too. A peer is served no other.
-        self.peer_verbs: set[str] = set()
         #: Set by `Federation.attach`, before any connection is accepted.
         self.dispatcher: Dispatcher
         #: By datacenter: when each of its clients last wrote, oldest first.
@@ -231,7 +229,7 @@ class Inbound:
         sender = served.peer.link
         own = self._node.datacenter
         try:
-            self._check(self._node.tables.links.get(sender), datacenter, verb)
+            self._check(self._node.tables.links.get(sender), datacenter)
             if (handler := self.verbs.get(verb)) is None:
                 raise Unknown(
                     f"datacenter {own} does not support {str(verb)[:64]!r} over a link: upgrade its servers",
@@ -245,10 +243,8 @@ class Inbound:
             )
             raise
 
-    def _check(self, link: LinkRow | None, datacenter: object, verb: object) -> None:
+    def _check(self, link: LinkRow | None, datacenter: object) -> None:
         own = self._node.datacenter
-        if link is not None and link.is_peer and verb in self.peer_verbs:
-            return  # `datacenter` is the peer's own name for this site
         if datacenter != own:
             raise BadRequest(f"this is datacenter {own}, and requests do not pass through it to another")
         if link is None or not link.is_datacenter:

@@ -15,7 +15,7 @@ from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.node.authorizers import TokenAuthorizers, TokenBlocked
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.access.acl import TokenRow
-from rostra.server.state.federation.link import ACCEPTED, ACTIVE, ESTABLISHING, LinkRow
+from rostra.server.state.federation.link import ACTIVE, ESTABLISHING, LinkRow
 from rostra.wire.caller import Caller
 from rostra.wire.errors import NO_PATH, Denied, NoLeader
 from rostra.wire.reasons import Reason
@@ -37,10 +37,10 @@ class Router:
         self._connections = connections
         self._authorizers = authorizers
 
-    def link(self, datacenter: str, *, or_peer: bool = False) -> LinkRow:
-        """Return the link to a datacenter that clients may name, or with `or_peer` also to a peer. Raises NoLeader."""
+    def link(self, datacenter: str) -> LinkRow:
+        """Return the link to a datacenter that clients may name. Raises NoLeader."""
         row = self._node.tables.links.get(datacenter)
-        if row is None or not (row.is_datacenter or (or_peer and row.is_peer and row.state in ACCEPTED)):
+        if row is None or not row.is_datacenter:
             raise NoLeader(NO_PATH, Reason.NO_PATH)
         return row
 
@@ -56,19 +56,17 @@ class Router:
             candidates.append((self._node.node_id, own))
         return min(candidates, key=lambda one: one[0])[1] if candidates else None
 
-    async def route(
-        self, datacenter: str, *, may_hand_off: bool = True, shared: bool = False, or_peer: bool = False
-    ) -> RpcClient:
+    async def route(self, datacenter: str, *, may_hand_off: bool = True, shared: bool = False) -> RpcClient:
         """Return a connection that takes requests of the form ("dc", datacenter, verb, ...). Raises NoLeader.
 
         With `shared`, all servers of this site choose the same server's connection, so that they can share watches. A
         request that was handed off does not wait for a connection, because its sender can choose another server.
 
-        A peer is reached only with `or_peer`, so that no client's request or token can be sent to one by mistake.
+        A peer is never reached, so that no client's request or token can be sent to one by mistake.
         """
         deadline = self._node.clock() + RECONNECT_S
         while True:
-            row = self.link(datacenter, or_peer=or_peer)
+            row = self.link(datacenter)
             if (client := self.route_now(datacenter, may_hand_off=may_hand_off, shared=shared)) is not None:
                 return client
             left_s = deadline - self._node.clock()
