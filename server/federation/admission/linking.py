@@ -11,6 +11,7 @@ import asyncio
 import re
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from rostra.runtime.clocks.wall_clock import show_time
@@ -125,8 +126,8 @@ class Linking:
             handle(LINK_JOIN, self.join, operator_and_acl_write),
             handle(LINK_ACCEPT, self.accept, operator_and_acl_write),
             handle(LINK_REMOVE, self.remove, operator_and_acl_write),
-            handle(LINK_ESTABLISH_CONFIGURED, self.establish_configured, by_node_key),
-            handle(LINK_JOIN_CONFIGURED, self.join_configured, by_node_key),
+            handle(LINK_ESTABLISH_CONFIGURED, partial(self.establish, is_automatic=True), by_node_key),
+            handle(LINK_JOIN_CONFIGURED, partial(self.join, is_automatic=True), by_node_key),
         )
 
     def _about(self) -> dict[str, object]:
@@ -201,16 +202,12 @@ class Linking:
                 return [server[1:3] for server in sorted(servers, key=lambda server: server[0] != node.name)]
             await asyncio.sleep(WAN_ADDRESSES_S / 10)
 
-    async def establish(self, peer: Peer, args: GivenLinkToken, caller: Caller | None) -> LinkAttempt:
-        return await self._establish(args["token"], is_automatic=False)
-
-    async def establish_configured(self, peer: Peer, args: GivenLinkToken, caller: Caller | None) -> LinkAttempt:
-        return await self._establish(args["token"], is_automatic=True)
-
-    async def _establish(self, text: str, *, is_automatic: bool) -> LinkAttempt:
+    async def establish(
+        self, peer: Peer, args: GivenLinkToken, caller: Caller | None, *, is_automatic: bool = False
+    ) -> LinkAttempt:
         """Use a link token. Raises BadRequest if it can never work here, and other errors if it may work later."""
         node = self._node
-        token = parse_link_token(str(text))
+        token = parse_link_token(str(args["token"]))
         name = token.issuer
         again = f"run `rostra link create {node.datacenter}` in {token.issuer}"
         if token.cluster_id == node.cluster_id:
@@ -268,13 +265,9 @@ class Linking:
 
     # -- the shared secret ------------------------------------------------------------------------------------------
 
-    async def join(self, peer: Peer, args: WanAddress, caller: Caller | None) -> LinkAttempt:
-        return await self._join(args, is_automatic=False)
-
-    async def join_configured(self, peer: Peer, args: WanAddress, caller: Caller | None) -> LinkAttempt:
-        return await self._join(args, is_automatic=True)
-
-    async def _join(self, args: WanAddress, *, is_automatic: bool) -> LinkAttempt:
+    async def join(
+        self, peer: Peer, args: WanAddress, caller: Caller | None, *, is_automatic: bool = False
+    ) -> LinkAttempt:
         address = _address(args["host"], args["port"])
         server = None
         try:
