@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import uuid
 from contextlib import suppress
-from functools import partial
 
 from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.tasks import wait_at_most
@@ -14,7 +13,6 @@ from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.replication.other_copy import OtherCopy
 from rostra.server.federation.replication.parts import Replication
 from rostra.server.federation.replication.protocol import SILENCE_S, Buckets, copy_rows
-from rostra.server.federation.replication.writes import COPY_WAIT_S
 from rostra.server.federation.requests.outbound import Outbound
 from rostra.server.federation.requests.router import Router
 from rostra.server.node.authorizers import TokenAuthorizers
@@ -42,7 +40,7 @@ from rostra.wire.methods.primary import (
     PromoteRequest,
     Promotion,
 )
-from rostra.wire.methods.replication import REPLICATION_CATCH_UP, REPLICATION_STATUS, ReplicationStatus
+from rostra.wire.methods.replication import REPLICATION_STATUS, ReplicationStatus
 
 log = get("link")
 
@@ -156,7 +154,7 @@ class Promotions:
         try:
             while True:
                 await self._router.route(primary)
-                if await self._catch_up():
+                if await self._replication.catch_up_leader():
                     status = await self._status()
                     index = status["index"]
                     if node.level.in_force >= ConfirmCopy.since:
@@ -184,11 +182,6 @@ class Promotions:
         while node.clock() < deadline and (self._connections.received_card(primary) or {}).get("primary") == primary:
             await asyncio.sleep(POLL_S)
         return ""
-
-    async def _catch_up(self) -> bool:
-        """Return True once the leader has stored every write that the primary had acknowledged."""
-        here = partial(self._secondary.catch_up, COPY_WAIT_S)
-        return await self._node.forwarder.call(REPLICATION_CATCH_UP, {}, None, here, timeout_s=COPY_WAIT_S + 1)
 
     async def _status(self) -> ReplicationStatus:
         return await self._node.forwarder.call(REPLICATION_STATUS, {}, None, self._secondary.status, timeout_s=ASK_S)
@@ -285,7 +278,7 @@ class Promotions:
         status = await self._status()
         if status["problem"]:
             return not status.get("is_ahead")
-        return status["lag_s"] < SILENCE_S or await self._catch_up()
+        return status["lag_s"] < SILENCE_S or await self._replication.catch_up_leader()
 
 
 class Survey:

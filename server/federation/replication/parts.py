@@ -143,14 +143,15 @@ class Replication:
     async def _catch_up(self, peer: Peer, args: NoArguments, caller: Caller | None) -> bool:
         if peer.role != "server":
             raise Denied("only a server of this datacenter may ask for this")
-        return await self._catch_up_leader()
+        return await self.catch_up_leader()
 
-    async def _catch_up_leader(self) -> bool:
+    async def catch_up_leader(self) -> bool:
+        """Return True once the leader has stored every write that the primary had acknowledged."""
         catch_up = partial(self.secondary.catch_up, COPY_WAIT_S)
         return await self._node.forwarder.call(REPLICATION_CATCH_UP, {}, None, catch_up, timeout_s=COPY_WAIT_S + 1)
 
     async def _catch_up_here(self) -> None:
-        await self._catch_up_leader()
+        await self.catch_up_leader()
         await self._node.barrier("default")
 
     async def _behind(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Sequence[str]:
