@@ -27,6 +27,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.node.server_pool import Peers, dial, ping_agent
 from rostra.server.rpc.agent_sessions import Agents
 from rostra.server.rpc.arguments import Peer, text_in
+from rostra.server.rpc.fanout import call_servers
 from rostra.server.rpc.method import by_node_key, handle, method_table
 from rostra.server.state.engine.rows import MemberRow
 from rostra.wire.caller import Caller
@@ -35,7 +36,7 @@ from rostra.wire.errors import Denied, RostraError
 from rostra.wire.methods.members import OTHER_INSTANCES, InstanceQuery
 from rostra.wire.methods.status import PING
 from rostra.wire.reasons import Reason
-from rostra.wire.rpc import RpcClient, hello
+from rostra.wire.rpc import hello
 from rostra.wire.transport.connection import FrameConnection
 
 log = get("enrolment")
@@ -186,14 +187,9 @@ class Clones:
             name=peer.name, key_hash=peer.key_hash, instance=peer.instance.id, close=close, reserved=reserved
         )
         found = self._own_view(query)
-
-        async def ask(client: RpcClient) -> None:
-            with suppress(TimeoutError, RostraError):  # the server is down, or too old to know the method
-                async with asyncio.timeout(timeout_s):
-                    others = await OTHER_INSTANCES.call(client, query)
-                found.extend((Instance(*instance), silent_s) for instance, silent_s in others)
-
-        await asyncio.gather(*(ask(client) for _, client in self._peers.clients()))
+        # A server without a reply is down, or too old to know the method.
+        for _, others in await call_servers(self._peers.clients(), OTHER_INSTANCES, query, timeout_s=timeout_s):
+            found += [(Instance(*instance), silent_s) for instance, silent_s in others]
         return found
 
     async def _probed_original(self, peer: Peer, *, counts_older: bool) -> Instance | None:

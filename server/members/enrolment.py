@@ -29,6 +29,7 @@ from rostra.server.leader.node_health import UNUSED_S, is_unused
 from rostra.server.leader.session_timeouts import may_still_hold_locks
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import About, Peer, about_node
+from rostra.server.rpc.fanout import call_servers
 from rostra.server.settings import ServerSettings
 from rostra.server.state.access.token_holders import PRESENT, REPLACED
 from rostra.server.state.discovery.catalog import SERF_HEALTH, Register
@@ -36,7 +37,7 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.membership.cluster import BindNode, SetMemberStatus
 from rostra.server.state.membership.failure import serf_health
-from rostra.wire.errors import BadRequest, Conflict, RostraError
+from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.methods.members import IS_AGENT_CONNECTED, AgentKey
 from rostra.wire.rpc import RpcClient
 
@@ -269,24 +270,15 @@ class Enrolment:
             return f"has a connection to server {self._node.name}"
         if await self._node.read(partial(may_still_hold_locks, member)):
             return "has sessions that last until its `session_failure_timeout` has passed"
-
-        async def ask(name: str, client: RpcClient) -> str:
-            try:
-                async with asyncio.timeout(ASK_S):
-                    args: AgentKey = {"name": member.name, "key_hash": member.key_hash}
-                    if within_s < math.inf:
-                        args["within_s"] = within_s
-                    held = await IS_AGENT_CONNECTED.call(client, args)
-            # The server is down, so it has no connections, or it is too old to know the method.
-            except (TimeoutError, RostraError):
-                return ""
-            return f"has a connection to server {name}" if held is True else ""
-
-        async def probe() -> str:
-            return f"responds at {member.address}" if await self._probe(member) else ""
-
-        answers = await asyncio.gather(probe(), *(ask(name, client) for name, client in self._others()))
-        return next(filter(None, answers), "")
+        args: AgentKey = {"name": member.name, "key_hash": member.key_hash}
+        if within_s < math.inf:
+            args["within_s"] = within_s
+        # A server without a reply is down, so it has no connections, or it is too old to know the method.
+        asking = call_servers(self._others(), IS_AGENT_CONNECTED, args, timeout_s=ASK_S)
+        responds, replies = await asyncio.gather(self._probe(member), asking)
+        if responds:
+            return f"responds at {member.address}"
+        return next((f"has a connection to server {name}" for name, is_held in replies if is_held is True), "")
 
     # -- displaced nodes -------------------------------------------------------------------------------------------
 
