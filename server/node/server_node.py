@@ -215,14 +215,6 @@ class ServerNode:
         self._sequence = 0
         self._outstanding: dict[int, None] = {}
 
-    # -- parts that need this node, and so are built after it -------------------------------------------------
-
-    def reach_servers_with(self, client: Callable[[str], RpcClient | None]) -> None:
-        self.peer = client
-
-    def seal_secrets_with(self, seal: Callable[[str, str], str]) -> None:
-        self.seal_secret = seal
-
     # -- the log calls ----------------------------------------------------------------------------------------
 
     def apply(self, entries: Sequence[bytes]) -> list[Result]:

@@ -136,7 +136,7 @@ class Parts:
         node = self.node
         s = self._host.settings
         self.token_secrets = TokenSecrets(node, self.seal_keys, s.acl_seals_secrets)
-        node.seal_secrets_with(self.token_secrets.seal)
+        node.seal_secret = self.token_secrets.seal
         self.acls = Acls(node, authorizers, self.token_secrets, s.acl_management)
         self.logins = Logins(
             node,
@@ -156,7 +156,7 @@ class Parts:
             spawn=self._lifetime.spawn,
             refusal=node.level.refusal,
         )
-        node.reach_servers_with(self.peers.client)
+        node.peer = self.peers.client
         self.servers = ServerList(self._host, self._lifetime, self.peers)
         self.candidates = Candidates(self._host, self.about)
         self.clock_monitor = ClockMonitor(node, self._host.directory / "server", self.peers.knock)

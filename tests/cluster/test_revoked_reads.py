@@ -116,7 +116,7 @@ async def test_no_sliced_or_streamed_read_outlives_its_permission(tmp_path, monk
     cases = [(place, path) for place, paths in READS.items() for path in paths]
     wrong = []
     async with running_site(tmp_path / "site", 70) as site:
-        site.node.seal_secrets_with(lambda accessor, secret: "")  # the site has no real key for that
+        site.node.seal_secret = lambda accessor, secret: ""  # the site has no real key for that
         for (place, path), is_deleted in product(cases, (True, False)):
             reader = Reader(site.node, is_deleted)
             await reader.create()
