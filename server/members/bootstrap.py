@@ -205,7 +205,7 @@ class Bootstrap:
                         state.due = 0.0
                         tasks.start(f"{c.kind} {c.address}", self._ask(c, call, state, period_s, call_timeout_s))
                 if self.committed is None:
-                    await self._sleep(period_s)
+                    await wait_at_most(period_s, self._wake.wait())
             if self._protocol.existing is None:
                 await self._announce_commit(membership, call, tasks)
         self.status = "committed"
@@ -330,6 +330,3 @@ class Bootstrap:
     def _remark(self, remark: Remark) -> None:
         self.status = remark.event
         self._limited.write(remark.level, remark.event, str(remark.fields.get("server", "")), dict(remark.fields))
-
-    async def _sleep(self, seconds: float) -> None:
-        await wait_at_most(seconds, self._wake.wait())

@@ -181,7 +181,7 @@ class Roster:
         about_node(args, sender.datacenter, "")  # validates the address and the version
         if not sender.rpc_port:
             raise BadRequest(f"{sender.name} did not send a valid port")
-        answer: dict[str, object] = {**self._hello(), "state": "", "leader": "", "reason": ""}
+        answer: dict[str, Any] = {**self._hello(), "state": "", "leader": "", "reason": ""}
         raft = self._node.raft
         if raft is None:
             return {**answer, "reason": f"{self._node.name} has not joined a cluster yet"}
@@ -202,7 +202,7 @@ class Roster:
         return {
             **answer,
             "state": WAITING,
-            "leader": _address_in(answer),
+            "leader": host_port(answer["address"], answer["rpc_port"]),
             "reason": self._record_request(sender, args, peer),
         }
 
@@ -607,11 +607,6 @@ class Roster:
                 for i, (name, address, at) in self._removed.items()
             ],
         }
-
-
-def _address_in(hello: dict[str, Any]) -> str:
-    """Return the address of the server that sent this hello."""
-    return host_port(hello["address"], hello["rpc_port"])
 
 
 def _with(members: Members, changed: Member) -> Members:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 import socket
 import stat
 import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 from rostra.runtime.storage.data_directory import DataDirectory, UnusableData, set_aside_unusable
@@ -71,7 +69,7 @@ class Host:
         )
         raft = directory / "server" / "raft"
         has_log = not s.dev and has_journal(raft)
-        with _refusing():
+        try:
             return Bootstrap(
                 directory / "server",
                 me,
@@ -81,6 +79,8 @@ class Host:
                 suffrage=REPLICA if s.non_voting_server else LEARNER,
                 version=s.version,
             )
+        except RostraError as e:
+            raise UnusableData(e.message) from None
 
 
 def remove_stale(where: Path) -> None:
@@ -99,12 +99,3 @@ def remove_stale(where: Path) -> None:
             shutil.rmtree(directory, ignore_errors=True)
         except (OSError, RostraError):
             continue
-
-
-@contextlib.contextmanager
-def _refusing() -> Iterator[None]:
-    """Turn any RostraError in the block into UnusableData."""
-    try:
-        yield
-    except RostraError as e:
-        raise UnusableData(e.message) from None

@@ -33,7 +33,8 @@ class Confirmations:
     def __init__(self, node: ServerNode, directory: Path | None) -> None:
         self._node = node
         self._path = directory / FILE if directory is not None else None
-        self._times = _read(self._path) if self._path is not None else {}
+        stored = read_expendable(self._path, _parse, FILE_BYTES_MAX) if self._path is not None else None
+        self._times = stored or {}
         self._changed = asyncio.Event()
 
     def note(self, status: ImportStatusRow, at_ms: int) -> None:
@@ -66,10 +67,6 @@ class Confirmations:
 def _write(path: Path, times: dict[str, _Times]) -> None:
     with suppress(OSError):
         write_durably(path, json.dumps(times).encode())
-
-
-def _read(path: Path) -> dict[str, _Times]:
-    return read_expendable(path, _parse, FILE_BYTES_MAX) or {}
 
 
 def _parse(data: bytes) -> dict[str, _Times]:
