@@ -315,10 +315,7 @@ class _Policy(NamedTuple):
 
 
 class Fence:
-    """Applies and lifts the fence on Consul's ACL policies. Both are idempotent, so any leader can finish them.
-
-    `server/migration/__init__.py` defines the terms.
-    """
+    """Applies and lifts the fence on Consul's ACL policies. Both are idempotent, so any leader can finish them."""
 
     def __init__(self, consul: Consul) -> None:
         self._consul = consul
@@ -368,8 +365,6 @@ class Fence:
 
 
 # Deletes the hosts' tokens and their policies when a migration ends. `agent/front/tokens.py` creates them.
-#
-# `server/migration/__init__.py` defines the terms.
 
 
 async def delete_host_tokens(node: ServerNode, consul: Consul | None) -> None:

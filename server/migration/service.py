@@ -268,8 +268,6 @@ async def _connected(access: ConsulAccess) -> AsyncIterator[Consul]:
 
 
 # The status of a migration, as the HTTP API shows it.
-#
-# `server/migration/__init__.py` defines the terms.
 
 
 def shortened(lines: list[str]) -> list[str]:
@@ -319,10 +317,7 @@ def _next_step(coordinator: Coordinator) -> str:
 
 
 class Transport:
-    """Sends HTTP requests to Consul, and moves to its next address after a failure.
-
-    `server/migration/__init__.py` defines the terms.
-    """
+    """Sends HTTP requests to Consul, and moves to its next address after a failure."""
 
     def __init__(self, access: ConsulAccess, context: ssl.SSLContext) -> None:
         self._addresses = list(access["addresses"])
