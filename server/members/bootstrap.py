@@ -60,6 +60,8 @@ log = _log.get("bootstrap")
 
 #: Unresponsive candidates delay the bootstrap by at most this long.
 FIRST_ROUND_S = 1.0
+#: The timeout of a call.
+CALL_S = 3.0
 #: The maximum number of times that a call's timeout is doubled after failures.
 LONGER_MAX = 3
 #: Calls the server at "host:port" and returns (its response, its TLS-verified key hash). May raise any exception.
@@ -173,8 +175,6 @@ class Bootstrap:
         *,
         is_enrolled: bool = False,
         period_s: float = 0.1,
-        call_timeout_s: float = 3.0,
-        log_interval_s: float = 10.0,
     ) -> Membership:
         """Wait until this server belongs to a cluster, and return the cluster's membership.
 
@@ -182,7 +182,6 @@ class Bootstrap:
         a cluster already exists, this server asks to join it until the server is admitted or the call is cancelled.
         `is_enrolled` means that a cluster has issued this server a certificate.
         """
-        self._limited = _log.RateLimited(log, log_interval_s, now=self._now)
         started = self._now()
         async with Tasks("bootstrap") as tasks:
             while (membership := self.committed) is None:
@@ -203,7 +202,7 @@ class Bootstrap:
                     if not state.busy and state.due <= self._now():
                         state.busy = True
                         state.due = 0.0
-                        tasks.start(f"{c.kind} {c.address}", self._ask(c, call, state, period_s, call_timeout_s))
+                        tasks.start(f"{c.kind} {c.address}", self._ask(c, call, state, period_s))
                 if self.committed is None:
                     await wait_at_most(period_s, self._wake.wait())
             if self._protocol.existing is None:
@@ -239,12 +238,12 @@ class Bootstrap:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_durably(self._path, dump(stored))
 
-    async def _ask(self, c: Call, call: Ask, state: _CallState, period_s: float, timeout_s: float) -> None:
+    async def _ask(self, c: Call, call: Ask, state: _CallState, period_s: float) -> None:
         began = self._now()
         delay_s = period_s
         try:
             # The timeout grows, or servers that start together on a busy machine would time out and retry forever.
-            async with asyncio.timeout(timeout_s * 2 ** min(state.failures, LONGER_MAX)):
+            async with asyncio.timeout(CALL_S * 2 ** min(state.failures, LONGER_MAX)):
                 # Send the current state, not the state when the call was planned.
                 if c.kind == HELLO:
                     args = self._protocol.hello()
