@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Iterator, Sequence
+from functools import partial
 from hashlib import blake2b
 from typing import Any
 
@@ -212,7 +213,8 @@ class Inbound:
 
     def __init__(self, node: ServerNode) -> None:
         self._node = node
-        self.verbs: dict[str, Verb] = {"write": self._write, "act": self._call, "stream": self._stream}
+        self.verbs: dict[str, Verb] = {"write": self._write}
+        self.verbs |= {verb: partial(self._call, verb) for verb in ("act", "stream")}
         #: Set by `Federation.attach`, before any connection is accepted.
         self.dispatcher: Dispatcher
         #: By datacenter: when each of its clients last wrote, oldest first.
@@ -277,10 +279,6 @@ class Inbound:
         clients[client] = now
         clients.move_to_end(client)
 
-    def _call(self, served: Served, request_id: int, sender: str, arguments: Sequence[Any]) -> None:
+    def _call(self, verb: str, served: Served, request_id: int, sender: str, arguments: Sequence[Any]) -> None:
         check_allowed(METHODS, arguments[0], self._node.datacenter)
-        self.dispatcher.handle_rpc(served, request_id, "act", arguments)
-
-    def _stream(self, served: Served, request_id: int, sender: str, arguments: Sequence[Any]) -> None:
-        check_allowed(METHODS, arguments[0], self._node.datacenter)
-        self.dispatcher.handle_rpc(served, request_id, "stream", arguments)
+        self.dispatcher.handle_rpc(served, request_id, verb, arguments)
