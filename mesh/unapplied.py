@@ -236,19 +236,6 @@ def declarations(table: Table, prefix: str = "", block: Support | None = None) -
             yield from declarations(inner, name + ".", support)
 
 
-def protective_and_applied() -> list[tuple[str, Proxy]]:
-    """Return each protective field, as `KIND:FIELD`, with each single proxy that applies it.
-
-    The protective fields of a registration are all keys of its `config`, and are listed under proxy-defaults.
-    """
-    return [
-        (name, proxy)
-        for kind in KINDS.values()
-        for name, support in declarations(kind.table, kind.name + ":")
-        for proxy in support.protects & support.applied
-    ]
-
-
 def settings(table: Table, document: Json, path: Path = (), block: Support | None = None) -> Iterator[Setting]:
     """Yield the fields that a decoded document sets, each block before its fields.
 

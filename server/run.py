@@ -43,7 +43,7 @@ from rostra.wire.transport.dialing import set_source
 async def serve(
     settings: ServerSettings, ready: Callable[[dict[str, object]], None], stop: asyncio.Event, *, is_child: bool
 ) -> None:
-    server = Server(settings, stop.set, owns_process=True)
+    server = Server(settings, owns_process=True)
     try:
         ready({"ready": await server.start()})
         await stop.wait()

@@ -30,7 +30,7 @@ from rostra.server.state.key_value.session import (
     SessionInfo,
     Sessions,
 )
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
+from rostra.wire.conventions.lock_timing import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.methods.sessions import SESSION_RENEW
 from rostra.wire.values.durations import HOUR, MILLISECOND, SECOND, format_duration, parse_duration
 

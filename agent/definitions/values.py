@@ -13,7 +13,7 @@ from operator import concat
 from typing import Any, NamedTuple
 
 from rostra.runtime.parsing.flags import BOOLEANS
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_MAX_S, SESSION_FAILURE_MIN_S
+from rostra.wire.conventions.lock_timing import SESSION_FAILURE_MAX_S, SESSION_FAILURE_MIN_S
 from rostra.wire.feature_level import HELD_LEVEL_MIN, LEVEL
 from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import SECOND, parse_duration

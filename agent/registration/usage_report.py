@@ -19,7 +19,7 @@ from rostra.runtime.concurrency.backoff import Backoff
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
+from rostra.wire.conventions.lock_timing import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.members import MEMBER_USAGE, Usage
 

@@ -55,8 +55,8 @@ from rostra.agent.settings.tolerant import (
 from rostra.agent.settings.writers import Writer
 from rostra.runtime.consul_version import ANNOUNCED, default_consul_api
 from rostra.runtime.network.listeners import covering
+from rostra.wire.conventions.lock_timing import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.conventions.reconnect_timeout import RECONNECT_TIMEOUT_MAX_S
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.feature_level import Hold
 
 #: The default port on which Envoy connects to its agent.

@@ -10,8 +10,8 @@ from rostra.server.state.discovery.catalog import SERF_HEALTH
 from rostra.server.state.engine.rows import MemberRow, SessionRow
 from rostra.server.state.key_value.lock import member_of
 from rostra.server.state.tables import Tables
+from rostra.wire.conventions.lock_timing import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.conventions.semaphore import SEMAPHORE_FLAGS
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
 
 
 def failure_timeout_s(member: MemberRow | None) -> float:

@@ -33,7 +33,6 @@ HELLO = "bootstrap.hello"
 PREPARE = "bootstrap.prepare"
 COMMIT = "bootstrap.commit"
 REFUSE = "bootstrap.refuse"
-KINDS = (HELLO, PREPARE, COMMIT, REFUSE)
 #: The join request. `roster.py` answers it, not this protocol.
 JOIN = "bootstrap.join"
 WAITING = "waiting"

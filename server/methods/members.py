@@ -19,8 +19,8 @@ from rostra.server.state.access.token_holders import reported_changes
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.membership.departure import RecordUsage
 from rostra.wire.caller import Caller
+from rostra.wire.conventions.lock_timing import SESSION_FAILURE_MAX_S, SESSION_FAILURE_MIN_S
 from rostra.wire.conventions.reconnect_timeout import RECONNECT_TIMEOUT_MAX_S
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_MAX_S, SESSION_FAILURE_MIN_S
 from rostra.wire.errors import BadRequest, Denied
 from rostra.wire.methods import Done
 from rostra.wire.methods.members import (

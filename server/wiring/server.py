@@ -63,13 +63,13 @@ class Server:
     def __init__(
         self,
         settings: ServerSettings,
-        stop: Callable[[], None],
         *,
         exit: Callable[[int], object] = log_queue.exit_now,
         owns_process: bool = False,
     ) -> None:
-        """Prepare a server. `stop` requests a graceful stop, and `exit` ends the process at once with an exit
-        status. If it `owns_process`, the server also runs the process's garbage collections.
+        """Prepare a server. `exit` ends the process at once with an exit status.
+
+        If it `owns_process`, the server also runs the process's garbage collections.
         """
         self.settings = settings
         self._owns_process = owns_process

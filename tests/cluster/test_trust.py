@@ -324,7 +324,7 @@ def settings(cluster: Cluster, name: str, **changed: Any) -> ServerSettings:
 
 
 async def started(wanted: ServerSettings) -> Server:
-    server = Server(wanted, lambda: None)
+    server = Server(wanted)
     await server.start()
     return server
 

@@ -64,7 +64,7 @@ class Servers:
         def ends(status: int) -> None:
             self.exits[name] = status
 
-        server = Server(settings, lambda: None, exit=ends)
+        server = Server(settings, exit=ends)
         await server.start()
         self.running[name] = server
         return server

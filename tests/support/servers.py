@@ -73,7 +73,7 @@ class Cluster:
         }
         options |= changed
         options["rpc_port"] = options["rpc_port"] or kept_port()  # nobody else gets it while the server is stopped
-        server = Server(ServerSettings(**options), lambda: None)
+        server = Server(ServerSettings(**options))
         await server.start()
         self._ports[name] = server.rpc_port
         self.servers[name] = server

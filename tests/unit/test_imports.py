@@ -35,7 +35,6 @@ ALLOWED = {
         "wire.values.durations",
         "wire.conventions.local_accessor",
         "wire.conventions.lock_timing",
-        "wire.conventions.session_failure",
     ),
     "server": ("acl", "mesh", "runtime", "wire"),
     "agent": ("acl", "mesh", "connect_proxy", "dns", "runtime", "server.state", "wire"),

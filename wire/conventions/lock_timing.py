@@ -14,7 +14,13 @@ The closed time is part of the replicated state, so a change of these values nee
 
 from __future__ import annotations
 
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
+#: `session_failure_timeout` is how long a node may be silent before its sessions are invalidated. The default covers
+#: six seconds without packets, and the time that the agent then needs to reconnect.
+SESSION_FAILURE_DEFAULT_S = 10.0
+#: With the default lock delay, the lock is then free after 19 s. Its holder may run until 17 s.
+SESSION_FAILURE_MIN_S = 4.0
+#: A session without a TTL also outlasts a reboot that is shorter than the timeout.
+SESSION_FAILURE_MAX_S = 300.0
 
 #: The default lease. It outlasts 6 s without packets, and the reconnection.
 LEASE_S = 9.0

@@ -27,7 +27,7 @@ from rostra.server.state.federation.lineage import LINEAGE_LEVEL, record_first_l
 from rostra.server.state.key_value.lock import CLOSED_LOCKS_LEVEL, Ending
 from rostra.server.state.key_value.session import end_session
 from rostra.wire.codec import Unknown
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_DEFAULT_S
+from rostra.wire.conventions.lock_timing import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.errors import BadRequest, Conflict, NotFound
 from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
 

@@ -84,7 +84,7 @@ async def running_site(directory, size):
     config = _config(directory)
     settings = server_settings(config)
     async with AsyncExitStack() as stack:
-        server = Server(ServerSettings.from_map(settings), lambda: None)
+        server = Server(ServerSettings.from_map(settings))
         await server.start()
         stack.push_async_callback(server.stop)
         node = server.node

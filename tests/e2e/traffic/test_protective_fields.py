@@ -16,8 +16,9 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from rostra.connect import Service
+from rostra.mesh.entries import KINDS
 from rostra.mesh.support import API_GATEWAYS, ENVOY_SIDECARS, INGRESS_GATEWAYS, NO_PROXY, TERMINATING_GATEWAYS, Proxy
-from rostra.mesh.unapplied import protective_and_applied
+from rostra.mesh.unapplied import declarations
 from tests.support.authorization_server import AuthorizationServer
 from tests.support.every_proxy import HOST_NAME, EveryProxy, restricted
 from tests.support.gateway_sites import peer
@@ -26,6 +27,20 @@ from tests.support.processes import REPO, ROSTRA, eventually, free_port
 from tests.support.traffic import ONE_THREAD, App, ask, mesh_client, needs_envoy, over_tls, status
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, needs_envoy]
+
+
+def protective_and_applied() -> list[tuple[str, Proxy]]:
+    """Return each protective field, as `KIND:FIELD`, with each single proxy that applies it.
+
+    The protective fields of a registration are all keys of its `config`, and are listed under proxy-defaults.
+    """
+    return [
+        (name, proxy)
+        for kind in KINDS.values()
+        for name, support in declarations(kind.table, kind.name + ":")
+        for proxy in support.protects & support.applied
+    ]
+
 
 CLAIMS = defaultdict(lambda: NO_PROXY)
 for _name, _proxy in protective_and_applied():

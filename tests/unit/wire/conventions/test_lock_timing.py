@@ -18,11 +18,12 @@ from rostra.wire.conventions.lock_timing import (
     MARGIN_S,
     RESTART_LEASE_S,
     RETRIES_S,
+    SESSION_FAILURE_MAX_S,
+    SESSION_FAILURE_MIN_S,
     STOP_S,
     closed_ms,
     lease_s,
 )
-from rostra.wire.conventions.session_failure import SESSION_FAILURE_MAX_S, SESSION_FAILURE_MIN_S
 
 TIMEOUTS_MS = [0, *range(round(SESSION_FAILURE_MIN_S * 1000), round(SESSION_FAILURE_MAX_S * 1000) + 1)]
 
