@@ -126,7 +126,7 @@ class Server:
             secrets=(secret,),
             version=__version__,
         )
-        self.process = RealServer(settings, lambda: None, exit=lambda status: stage.world.violated(name, "has stopped"))
+        self.process = RealServer(settings, exit=lambda status: stage.world.violated(name, "has stopped"))
 
     async def start(self) -> None:
         await self.process.start()
