@@ -6,4 +6,4 @@ from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Route
 
 #: Declares a route that `?dc=` does not apply to. Unless `query` is given, it takes only the common parameters.
-agent_route = partial(Route, query=parameters(), datacenter=False)
+no_dc_route = partial(Route, query=parameters(), datacenter=False)

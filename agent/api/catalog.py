@@ -9,7 +9,7 @@ from typing import Any
 
 import orjson
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.api.central_config import answer_services
 from rostra.agent.api.health import answer_with_signals, named_instance, nodes_with, selected_meta
 from rostra.agent.checks import kinds
@@ -413,7 +413,7 @@ ROUTES = (
         "GET", "/v1/catalog/node-services/{node}", node_services, at_servers, query=_OF_NODE | {"merge-central-config"}
     ),
     Route("GET", "/v1/catalog/gateway-services/{gateway}", gateway_services, at_servers, query=read_parameters("ns")),
-    agent_route("GET", "/v1/catalog/datacenters", datacenters, anybody),
-    agent_route("PUT", "/v1/catalog/register", register, at_servers, query=parameters("ns")),
-    agent_route("PUT", "/v1/catalog/deregister", deregister, at_servers, query=parameters("ns")),
+    no_dc_route("GET", "/v1/catalog/datacenters", datacenters, anybody),
+    no_dc_route("PUT", "/v1/catalog/register", register, at_servers, query=parameters("ns")),
+    no_dc_route("PUT", "/v1/catalog/deregister", deregister, at_servers, query=parameters("ns")),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
@@ -92,6 +92,6 @@ async def update(request: Request, agent: Agent) -> Response:
 ROUTES = (
     Route("GET", "/v1/coordinate/nodes", nodes, at_servers, query=read_parameters("segment")),
     Route("GET", "/v1/coordinate/node/{node}", node, at_servers, query=read_parameters("segment")),
-    agent_route("GET", "/v1/coordinate/datacenters", datacenters, at_servers),
+    no_dc_route("GET", "/v1/coordinate/datacenters", datacenters, at_servers),
     Route("PUT", "/v1/coordinate/update", update, at_servers, query=parameters()),
 )

@@ -8,7 +8,7 @@ import uuid
 import zlib
 from base64 import b64encode
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.cluster.caching.row_set import Rendering
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
@@ -151,5 +151,5 @@ _EVENTS = Shape(lambda key, row: _json(read_row(EventRow, row)))
 
 ROUTES = (
     Route("PUT", "/v1/event/fire/{name}", fire, at_servers, query=parameters("node service tag")),
-    agent_route("GET", "/v1/event/list", every, at_servers, query=read_parameters("name")),
+    no_dc_route("GET", "/v1/event/list", every, at_servers, query=read_parameters("name")),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import anybody
 from rostra.agent.http.routing import JSON_TYPE, Request, Response
@@ -22,4 +22,4 @@ async def description(request: Request, agent: Agent) -> Response:
     return Response(200, _loaded[0], {"Content-Type": JSON_TYPE})
 
 
-ROUTES = (agent_route("GET", "/v1/rostra/openapi.json", description, anybody),)
+ROUTES = (no_dc_route("GET", "/v1/rostra/openapi.json", description, anybody),)

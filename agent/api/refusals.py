@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.api.agent.conditions import may_diagnose
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import row_by_row
@@ -160,7 +160,7 @@ def _traffic_json(node: str, service_id: str, service: str, effect: str, problem
 
 
 ROUTES = (
-    agent_route("GET", "/v1/internal/registration-problems", registration_problems, may_diagnose, trusts_owner=True),
+    no_dc_route("GET", "/v1/internal/registration-problems", registration_problems, may_diagnose, trusts_owner=True),
     Route("GET", "/v1/internal/refused-registrations", refused_registrations, row_by_row, query=parameters("name")),
     Route("GET", "/v1/internal/refused-traffic", refused_traffic, row_by_row, query=parameters(), trusts_owner=True),
 )

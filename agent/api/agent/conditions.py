@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 
 from rostra.acl.authorizer import Authorizer
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.cluster.contact import Phase
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_read
@@ -87,6 +87,6 @@ def _endurance_json(is_enabled: bool, endurance: Endurance | None) -> dict[str, 
 
 
 ROUTES = (
-    agent_route("GET", "/v1/agent/conditions", list_conditions, may_diagnose, trusts_owner=True),
-    agent_route("GET", "/v1/agent/offline", offline_status, agent_read, trusts_owner=True),
+    no_dc_route("GET", "/v1/agent/conditions", list_conditions, may_diagnose, trusts_owner=True),
+    no_dc_route("GET", "/v1/agent/offline", offline_status, agent_read, trusts_owner=True),
 )

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.api.health import named_instance
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
@@ -309,4 +309,4 @@ def _consent(row: Row) -> list[Reason]:
     return [Passing().consent(row) if is_passing else Reason("passing", "none of its checks excludes it")]
 
 
-ROUTES = (agent_route("GET", "/v1/agent/dns/{name}", explain, at_servers, query=parameters("type")),)
+ROUTES = (no_dc_route("GET", "/v1/agent/dns/{name}", explain, at_servers, query=parameters("type")),)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 
 from rostra import __version__
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.api.agent.members import member_json
 from rostra.agent.api.coordinate import coordinate_json
 from rostra.agent.cluster.interface import Key, Row
@@ -397,7 +397,7 @@ def _disk(path: str) -> dict[str, object]:
 
 
 ROUTES = (
-    agent_route("GET", "/v1/agent/self", self_, agent_read),
-    agent_route("GET", "/v1/agent/version", version, anybody),
-    agent_route("GET", "/v1/agent/host", host, operator_read),
+    no_dc_route("GET", "/v1/agent/self", self_, agent_read),
+    no_dc_route("GET", "/v1/agent/version", version, anybody),
+    no_dc_route("GET", "/v1/agent/host", host, operator_read),
 )

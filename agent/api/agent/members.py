@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.cluster.sites.wan_join import join_wan
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_write, operator_write, row_by_row
@@ -191,8 +191,8 @@ def _own_server(wan_name: str, own: str) -> str:
 
 
 ROUTES = (
-    agent_route("GET", "/v1/agent/members", members, row_by_row, query=parameters("filter wan segment")),
-    agent_route("PUT", "/v1/agent/join/{address}", join, agent_write, query=parameters("wan")),
-    agent_route("PUT", "/v1/agent/leave", leave, agent_write),
-    agent_route("PUT", "/v1/agent/force-leave/{node}", force_leave, operator_write, query=parameters("prune wan")),
+    no_dc_route("GET", "/v1/agent/members", members, row_by_row, query=parameters("filter wan segment")),
+    no_dc_route("PUT", "/v1/agent/join/{address}", join, agent_write, query=parameters("wan")),
+    no_dc_route("PUT", "/v1/agent/leave", leave, agent_write),
+    no_dc_route("PUT", "/v1/agent/force-leave/{node}", force_leave, operator_write, query=parameters("prune wan")),
 )

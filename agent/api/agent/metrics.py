@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_read
 from rostra.agent.http.parameters import parameters
@@ -71,8 +71,8 @@ async def _lines(agent: Agent) -> AsyncGenerator[bytes, None]:
 
 
 ROUTES = (
-    agent_route("GET", "/v1/agent/metrics", metrics, agent_read, query=parameters("format")),
-    agent_route("GET", "/v1/agent/metrics/certificates", certificates, agent_read),
-    agent_route("GET", "/v1/agent/metrics/proxies", proxies, agent_read),
-    agent_route("GET", "/v1/agent/metrics/stream", stream, agent_read, streams="answer"),
+    no_dc_route("GET", "/v1/agent/metrics", metrics, agent_read, query=parameters("format")),
+    no_dc_route("GET", "/v1/agent/metrics/certificates", certificates, agent_read),
+    no_dc_route("GET", "/v1/agent/metrics/proxies", proxies, agent_read),
+    no_dc_route("GET", "/v1/agent/metrics/stream", stream, agent_read, streams="answer"),
 )

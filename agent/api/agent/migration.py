@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import acl_write, operator_read
 from rostra.agent.http.routing import Request, Response, json_response, remote_address
@@ -34,6 +34,6 @@ async def step(request: Request, agent: Agent) -> Response:
 
 
 ROUTES = (
-    agent_route("GET", "/v1/agent/migration", status, operator_read),
-    agent_route("PUT", "/v1/agent/migration/{step}", step, acl_write),
+    no_dc_route("GET", "/v1/agent/migration", status, operator_read),
+    no_dc_route("PUT", "/v1/agent/migration/{step}", step, acl_write),
 )

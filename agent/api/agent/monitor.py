@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from functools import partial
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_read
 from rostra.agent.http.parameters import parameters
@@ -60,7 +60,7 @@ async def _follow_server_process(agent: Agent, level: str, as_json: bool, caller
 
 
 ROUTES = (
-    agent_route(
+    no_dc_route(
         "GET", "/v1/agent/monitor", monitor, agent_read, query=parameters("loglevel logjson"), streams="answer"
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import closing, suppress
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.http.admission.permissions import acl_write
@@ -60,4 +60,4 @@ def _rules(agent: Agent, service: str, token: str) -> Json | None:
 
 
 # It needs `acl:write`, as saving a snapshot does.
-ROUTES = (agent_route("GET", "/v1/internal/recovery-report", recovery_report, acl_write, trusts_owner=True),)
+ROUTES = (no_dc_route("GET", "/v1/internal/recovery-report", recovery_report, acl_write, trusts_owner=True),)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.api.agent.services import settled
 from rostra.agent.cluster.access.tokens import NAMES
 from rostra.agent.context import Agent
@@ -44,6 +44,6 @@ async def set_token(request: Request, agent: Agent) -> Response:
 
 
 ROUTES = (
-    agent_route("PUT", "/v1/agent/reload", reload, agent_write, trusts_owner=True),
-    agent_route("PUT", "/v1/agent/token/{name}", set_token, agent_write),
+    no_dc_route("PUT", "/v1/agent/reload", reload, agent_write, trusts_owner=True),
+    no_dc_route("PUT", "/v1/agent/token/{name}", set_token, agent_write),
 )

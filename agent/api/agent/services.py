@@ -19,7 +19,7 @@ from urllib.parse import quote
 import orjson
 
 from rostra.acl.authorizer import DENIED
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.api.config_entry import as_header
 from rostra.agent.api.site_warnings import site_warnings
 from rostra.agent.checks.check import CRITICAL, MAINTENANCE, PASSING, WARNING, aggregate
@@ -534,7 +534,7 @@ _TABLE: Mapping[str, tuple[str, Handler, str, permissions.May]] = {
 }
 
 ROUTES = tuple(
-    agent_route(
+    no_dc_route(
         method,
         f"/v1/agent/{path}",
         handler,

@@ -6,7 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import PROXIES
 from rostra.agent.envoy.admin import ask_admin
@@ -126,11 +126,11 @@ def _clusters_in(page: bytes, names: dict[str, str]) -> list[Json]:
 
 _ENVOY = "/v1/agent/connect/envoy"
 ROUTES = (
-    agent_route(
+    no_dc_route(
         "GET", "/v1/agent/connect/proxies", proxies, row_by_row, query=parameters("draining"), trusts_owner=True
     ),
-    agent_route("GET", _ENVOY + "/config/{id}", resources, holds_key_of_proxy),
-    agent_route("GET", _ENVOY + "/clusters/{id}", clusters, holds_key_of_proxy),
-    agent_route("PUT", _ENVOY + "/log-level/{id}", log_level, agent_write, query=parameters("loglevel")),
+    no_dc_route("GET", _ENVOY + "/config/{id}", resources, holds_key_of_proxy),
+    no_dc_route("GET", _ENVOY + "/clusters/{id}", clusters, holds_key_of_proxy),
+    no_dc_route("PUT", _ENVOY + "/log-level/{id}", log_level, agent_write, query=parameters("loglevel")),
     Route("GET", "/v1/connect/traffic/{service}", traffic, row_by_row, query=parameters(), forwards=False),
 )

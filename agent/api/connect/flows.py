@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from rostra.acl.intention import Origin, qualified, split_source
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.api.config_entry import changes_in
 from rostra.agent.api.connect.intention_check import local_denies
 from rostra.agent.api.connect.source_sites import linked_sites
@@ -285,5 +285,5 @@ _OF_FLOWS = parameters("since until source destination service denied local live
 ROUTES = (
     Route("GET", "/v1/connect/flows", read, row_by_row, query=_OF_FLOWS),
     Route("POST", "/v1/connect/flows/simulate", simulate, row_by_row, query=parameters("since"), forwards=False),
-    agent_route("PUT", "/v1/agent/connect/flows/{id}", report, holds_key_of_proxy),
+    no_dc_route("PUT", "/v1/agent/connect/flows/{id}", report, holds_key_of_proxy),
 )

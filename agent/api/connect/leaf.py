@@ -12,7 +12,7 @@ from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity, is_ambiguous, is_of_datacenter, parse
 from rostra.acl.intention import Intention, decide, precedence, qualified
 from rostra.acl.permission import HttpIntention
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.api.connect.source_sites import decide_for_site, linked_sites
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
@@ -174,7 +174,7 @@ async def report(request: Request, agent: Agent) -> Response:
 
 
 ROUTES = (
-    agent_route("PUT", "/v1/agent/connect/proxy/{id}", report, holds_key_of_proxy, query=parameters("order")),
+    no_dc_route("PUT", "/v1/agent/connect/proxy/{id}", report, holds_key_of_proxy, query=parameters("order")),
     Route(
         "GET",
         "/v1/agent/connect/ca/leaf/{service}",
@@ -183,8 +183,8 @@ ROUTES = (
         query=parameters("index wait ns"),
         forwards=False,
     ),
-    agent_route("POST", "/v1/agent/connect/authorize", authorize, once_read),
-    agent_route(
+    no_dc_route("POST", "/v1/agent/connect/authorize", authorize, once_read),
+    no_dc_route(
         "GET",
         "/v1/agent/connect/proxy/{id}",
         proxy,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import binascii
 import re
 
-from rostra.agent.api import agent_route
+from rostra.agent.api import no_dc_route
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
@@ -87,9 +87,9 @@ def _errors(lines: list[str]) -> str:
 
 _QUERY = parameters("relay-factor local-only")
 ROUTES = (
-    agent_route("GET", "/v1/operator/keyring", keys, operator_read, query=_QUERY),
+    no_dc_route("GET", "/v1/operator/keyring", keys, operator_read, query=_QUERY),
     *(
-        agent_route(method, "/v1/operator/keyring", change, operator_write, query=_QUERY)
+        no_dc_route(method, "/v1/operator/keyring", change, operator_write, query=_QUERY)
         for method in ("POST", "PUT", "DELETE")
     ),
 )
