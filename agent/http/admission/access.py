@@ -34,11 +34,8 @@ class AccessRules:
         self._block = tuple(block)
         self._networks = tuple(ipaddress.ip_network(n, strict=False) for n in writes_from)
         self.headers = dict(headers or {})
-
-    @property
-    def is_open(self) -> bool:
-        """True if no rule can refuse a KV request."""
-        return not (self._block or self._networks)
+        #: True if no rule can refuse a KV request.
+        self.is_open = not (self._block or self._networks)
 
     def check(self, method: str, path: str, remote: str) -> None:
         """Raises HttpError if a setting refuses the request."""

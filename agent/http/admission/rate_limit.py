@@ -62,14 +62,10 @@ class RequestRateLimit:
 
     def __init__(self, reads: float, writes: float, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._rates = (max(0, reads), max(0, writes))
+        self.is_open = self._rates == (0, 0)  # no limit is set
         self._clock = clock
         # by caller, and by whether it writes
         self._buckets: LimitedMap[tuple[str, bool], TokenBucket] = LimitedMap(CALLERS_MAX)
-
-    @property
-    def is_open(self) -> bool:
-        """True if no limit is set."""
-        return self._rates == (0, 0)
 
     def check(self, method: str, address: str, token: str) -> None:
         """Count a request. Raises TooManyRequests if its address or token is over the limit."""
