@@ -232,7 +232,8 @@ async def _respond_with(
     except (HttpError, RostraError) as error:
         if difference.applies and difference.applies(request, error) and is_replaced():
             if difference is _FORCE_LEAVE:
-                return _unchanged(error.message)
+                text = f"nothing was changed, because {error.message}"
+                return Response(headers={"X-Rostra-Warning": text.encode("ascii", "backslashreplace").decode()})
             raise _error(difference, request, route, error) from None
         raise
     if difference is _CHAIN:
@@ -248,11 +249,6 @@ async def _respond_with(
             raise _error(difference, request, route, response)
     response.body = with_current_fields(response.body, route, agent)
     return response
-
-
-def _unchanged(reason: str) -> Response:
-    text = f"nothing was changed, because {reason}"
-    return Response(headers={"X-Rostra-Warning": text.encode("ascii", "backslashreplace").decode()})
 
 
 async def _applies(difference: Difference, request: Request, agent: Agent, response: Response) -> bool:

@@ -6,7 +6,6 @@ tells whether it is safe to retry.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -65,7 +64,7 @@ def error_response(error: BaseException) -> Response:
         return text_response(error.message, status=429, headers={"Retry-After": "1"})
     if isinstance(error, RostraError):
         return text_response(error.message, status=STATUS.get(error.code, 500))
-    if isinstance(error, (TimeoutError, asyncio.TimeoutError)):
+    if isinstance(error, TimeoutError):
         return text_response("The request took too long", status=500)
     conditions.report_defect("HTTP API", error)
     return text_response("Internal error, see the agent's log", status=500)

@@ -199,6 +199,7 @@ class HttpServer:
         sock = sock or stored_sockets.claim("http", host, port)
         sock = sock or sockets.listen_tcp(host, port)
         sockets.set_connection_options(sock)  # a stored socket may be from a release that did not set them
+        bound: tuple[str, int] = sock.getsockname()[:2]
         if tls is not None:
             serving = self._tasks.supervise(
                 f"HTTPS on {host}:{port}",
@@ -206,13 +207,11 @@ class HttpServer:
             )
             serving.add_done_callback(lambda _: sock.close())
             self._closers[host, port] = serving.cancel
-            bound: tuple[str, int] = sock.getsockname()[:2]
             return bound
         listener = await loop.create_server(self._new_connection, sock=sock, backlog=sockets.BACKLOG)
         self._listeners.append(listener)
         self._closers[host, port] = listener.close
-        bound = listener.sockets[0].getsockname()
-        return bound[0], bound[1]
+        return bound
 
     def stop_listening(self, host: str, port: int) -> None:
         """Close a listener of `listen_tcp`. Its connections stay open."""
@@ -395,7 +394,7 @@ class HttpServer:
         if request.revoked:
             await warn_of_secondaries(request, agent, response)
         if request.query.has("pretty") and response.headers.get("Content-Type") == JSON_TYPE:
-            response = await _pretty(response)
+            response.body = await joined([piece async for piece in each_in_slices(indented(response.body))])
         if len(response.body) >= COMPRESSED_BYTES_MIN and response.pieces is None:
             await self._compression.apply(response, request.headers.get("Accept-Encoding", ""))
         if len(response.body) > WRITE_BYTES:
@@ -598,8 +597,3 @@ def _too_large(size: int, route: Route) -> HttpError:
 
 
 _BOUND_BY = {"/v1/kv/{key}": "limits.kv_max_value_size", "/v1/txn": "limits.txn_max_req_len"}
-
-
-async def _pretty(response: Response) -> Response:
-    response.body = await joined([piece async for piece in each_in_slices(indented(response.body))])
-    return response

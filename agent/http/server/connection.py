@@ -155,12 +155,13 @@ class Connection(asyncio.Protocol):
         if self._is_idle or not self._is_open or self._is_tls():
             return False
         self._has_eof = True
-        self._set_options(
-            (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_AFTER),
-            (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY),
-            (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES),
-        )
-        self._server.connections.half_closed(self, self.transport.get_extra_info("socket").fileno())
+        sock = self.transport.get_extra_info("socket")
+        if self.remote:
+            with suppress(OSError):  # the client has gone
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_AFTER)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
+        self._server.connections.half_closed(self, sock.fileno())
         self._wake()
         return True
 
@@ -443,10 +444,3 @@ class Connection(asyncio.Protocol):
 
     def _is_tls(self) -> bool:
         return self.transport.get_extra_info("sslcontext") is not None
-
-    def _set_options(self, *options: tuple[int, int, int]) -> None:
-        sock = self.transport.get_extra_info("socket")
-        if self.remote and sock is not None:
-            with suppress(OSError):  # the client has gone
-                for option in options:
-                    sock.setsockopt(*option)

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Protocol
 
+from rostra.runtime.concurrency.tasks import wait_at_most
+
 #: Time limit for receiving a request head, from its first byte.
 HEAD_S = 30.0
 
@@ -91,23 +93,18 @@ class OpenConnections:
         """Give the responses in flight `timeout_s` to finish, and then abort the remaining connections."""
         for connection in list(self.all):
             connection.shut_down()
-        if not await self._wait_until_empty(timeout_s):
+        if not await wait_at_most(timeout_s, self._until_empty()):
             for connection in list(self.all):
                 connection.abort()
-            await self._wait_until_empty(timeout_s)
+            await wait_at_most(timeout_s, self._until_empty())
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    async def _wait_until_empty(self, timeout_s: float) -> bool:
-        try:
-            async with asyncio.timeout(timeout_s):
-                while self.all:
-                    self._emptied.clear()
-                    await self._emptied.wait()
-        except TimeoutError:
-            return False
-        return True
+    async def _until_empty(self) -> None:
+        while self.all:
+            self._emptied.clear()
+            await self._emptied.wait()
 
     def _arm(self) -> None:
         if self._timer is None:
