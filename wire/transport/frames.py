@@ -9,7 +9,7 @@ this process allocate 4 GiB. A peer that exceeds the limit is disconnected (`Fra
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sized
+from collections.abc import Sized
 from typing import Any
 
 import msgpack
@@ -124,13 +124,8 @@ def frame(payload: bytes) -> bytes:
     return len(payload).to_bytes(HEADER_BYTES, "big") + payload
 
 
-def _new_pack() -> Callable[[object], bytes]:
-    packer: Callable[[object], bytes] = msgpack.Packer(use_bin_type=True).pack
-    return packer
-
-
 #: One packer for all messages: creating one costs more than packing a short message.
-_pack = _new_pack()
+_pack = msgpack.Packer(use_bin_type=True).pack
 #: The packer is replaced after a message larger than this.
 _KEPT_BYTES = 1 << 20
 
@@ -140,7 +135,7 @@ def pack(message: object) -> bytes:
     global _pack
     packed: bytes = _pack(message)
     if len(packed) > _KEPT_BYTES:  # a packer never shrinks its buffer
-        _pack = _new_pack()
+        _pack = msgpack.Packer(use_bin_type=True).pack
     return packed
 
 
