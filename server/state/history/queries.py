@@ -69,12 +69,6 @@ class _SelectionQuery(Selection, frozen=True):
     def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return self.may_read(can)
 
-    def _read_names(self, view: View) -> Iterable[str]:
-        view.reads(WATCH_KEY)
-        if self.of_kind == KV:
-            view.reads("kvdir:" + directory_of(self.name) if self.is_prefix else "kv:" + self.name)
-        return scan_prefix(view.tables.versions[KV].names, self.name) if self.is_tree else self.names(view.tables)
-
     def _versions(self, view: View, name: str) -> list[VersionRow]:
         if self.is_tree and not (name.startswith(self.name) and name in view.tables.versions[KV].of_name):
             return []
@@ -124,7 +118,10 @@ class Actors(_SelectionQuery, frozen=True):
     kind: ClassVar[str] = "history.actors"
 
     def keys(self, view: View) -> Iterable[str]:
-        return self._read_names(view)
+        view.reads(WATCH_KEY)
+        if self.of_kind == KV:
+            view.reads("kvdir:" + directory_of(self.name) if self.is_prefix else "kv:" + self.name)
+        return scan_prefix(view.tables.versions[KV].names, self.name) if self.is_tree else self.names(view.tables)
 
     def row(self, view: View, key: str) -> ActorsRow | None:
         versions = self._versions(view, key)
@@ -146,7 +143,7 @@ class _TreeQuery:
     def visible(self, can: Authorizer, key: str, row: object) -> bool:
         return can.key_read(key)
 
-    def _read_changed_keys(self, view: View) -> Iterable[str]:
+    def keys(self, view: View) -> Iterable[str]:
         view.reads(WATCH_KEY)
         view.reads("kvdir:" + directory_of(self.prefix))
         return scan_prefix(view.tables.versions[KV].names, self.prefix)
@@ -160,9 +157,6 @@ class TreeChanges(Struct, _TreeQuery, frozen=True):
 
     kind: ClassVar[str] = "history.tree-changes"
     prefix: str
-
-    def keys(self, view: View) -> Iterable[str]:
-        return self._read_changed_keys(view)
 
     def row(self, view: View, key: str) -> ChangesRow | None:
         if not self._has_changed(view, key):
@@ -184,7 +178,7 @@ class TreeAt(Struct, _TreeQuery, frozen=True):
     is_preview: bool = False
 
     def keys(self, view: View) -> Iterable[str]:
-        changed = self._read_changed_keys(view)
+        changed = super().keys(view)
         return changed if self.is_preview else merge(changed, scan_prefix(view.tables.kv_names, self.prefix))
 
     def row(self, view: View, key: str) -> KeyAtRow | None:

@@ -198,7 +198,8 @@ class ChangeEntries(Struct, frozen=True):
 
     def _store(self, tx: Tx, key: EntryKey, entry: Json | None) -> None:
         if key[0] != INTENTIONS:
-            _set(tx, key, entry)
+            _put(tx, key, entry)
+            invalidate_queries(tx, key)
             return
         if self.peer_sources != ONLY:
             _set_intentions(tx, key, with_sources(entry, of_peers=False))
@@ -447,11 +448,6 @@ def source_of(row: IntentionRow) -> Json:
         "OpenConnections": open_connections(row.drain_ms),
     }
     return {name: value for name, value in source.items() if value}
-
-
-def _set(tx: Tx, key: EntryKey, entry: Json | None) -> None:
-    _put(tx, key, entry)
-    invalidate_queries(tx, key)
 
 
 def invalidate_queries(tx: Tx, key: EntryKey) -> None:
