@@ -113,11 +113,7 @@ class DumpReader:
     def feed(self, data: bytes) -> Iterator[bytes]:
         try:
             self._unpacker.feed(data)
-            while True:
-                try:
-                    chunk = self._unpacker.unpack()
-                except msgpack.OutOfData:
-                    return
+            for chunk in self._unpacker:
                 taken = self._checked(chunk)
                 self._offset = self._unpacker.tell()
                 if taken:

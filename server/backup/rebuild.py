@@ -161,7 +161,7 @@ class Rebuild:
 
         Raises Conflict if the secret belongs to a token that is not a management token.
         """
-        known = self.tables.tokens.get(self.tables.accessors.get(self._hash(secret), ""))
+        known = self.tables.tokens.get(self.tables.accessors.get(stored_hash(self.tables, secret), ""))
         if known is None:
             self._add_token(secret, {"description": "Management token from a rebuild", "policies": (MANAGEMENT,)})
         elif MANAGEMENT not in known.policies:
@@ -257,9 +257,6 @@ class Rebuild:
                 raise
         return server
 
-    def _hash(self, secret: str) -> str:
-        return stored_hash(self.tables, secret)
-
     def _add_token(self, secret: str, token: dict[str, object]) -> None:
         accessor = str(uuid.uuid4())
         self._new_accessors.add(accessor)
@@ -268,7 +265,7 @@ class Rebuild:
             sealed = f"{key.id}:{seal(Secret(key.sealed.encode()), accessor, secret)}"  # the key is still in the clear
         if followed(self.tables):  # replication would delete a global token that the primary does not have
             token = {**token, "is_local": True}
-        self._apply(SetToken(accessor, {**token, "hash": self._hash(secret)}, sealed=sealed))
+        self._apply(SetToken(accessor, {**token, "hash": stored_hash(self.tables, secret)}, sealed=sealed))
 
     def _apply(self, command: Command[object]) -> None:
         entry = (FORMAT, self._origin.cluster_id, ("", 0, 0), self._now_ms, "rebuild", "", *encode_value(command))
