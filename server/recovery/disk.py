@@ -13,7 +13,7 @@ import os
 import shutil
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from msgspec import Struct
@@ -41,11 +41,6 @@ class DataPaths(Struct, frozen=True):
 
     data: Path
     raft: Path
-
-    @property
-    def locks(self) -> tuple[Path, ...]:
-        """The lock files of the agent, the server process and the journal."""
-        return self.data / "agent.lock", self.data / "server" / "lock", self.raft / "lock"
 
 
 def find(directory: Path) -> DataPaths:
@@ -144,7 +139,8 @@ def _identity(place: DataPaths, cluster_id: str, node_id: str) -> tuple[Membersh
 
 
 def _in_use(place: DataPaths) -> str:
-    for path in place.locks:
+    """Describe the process that holds the lock file of the agent, the server process or the journal, or return ""."""
+    for path in (place.data / "agent.lock", place.data / "server" / "lock", place.raft / "lock"):
         try:
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
@@ -265,11 +261,9 @@ def _backup(place: DataPaths) -> Path:
         for path in [*log, server / FILE_NAME, *peers_files(place.data)]:
             to = backup / path.name if path.parent == server else backup / "raft" / path.name
             if path.name.startswith("snapshot-"):
-                try:
+                with suppress(OSError):
                     os.link(path, to)  # never written again, only removed
                     continue
-                except OSError:
-                    pass
             shutil.copy2(path, to)
             with open(to, "rb") as copied:
                 os.fsync(copied.fileno())

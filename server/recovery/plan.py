@@ -23,7 +23,7 @@ import msgpack
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from rostra.runtime.parsing.inputs import InputError, decode_text, parse_json
+from rostra.runtime.parsing.inputs import InputError, parse_json
 from rostra.server.raft.configuration import REPLICA, VOTER, Member, Members, voters
 from rostra.server.state.engine.entry import UnknownEntry, decode_entry
 from rostra.wire.errors import BadRequest, Conflict
@@ -303,9 +303,6 @@ class RecoveryPlan(Struct, frozen=True):
         """
         return max((max(f.term, f.last_term) for f in self.found), default=0)
 
-    def choice(self, keep: Found) -> Choice | None:
-        return next((c for c in self.choices if c.keep is keep), None)
-
 
 def plan_recovery(found: Sequence[Found]) -> list[RecoveryPlan]:
     """Return one plan for each cluster among the directories, in order. Directories without a log are left out."""
@@ -353,8 +350,8 @@ class _Cluster:
         sound = [f for f in self.found if f.is_sound]
         holders = [f for f in sound if f not in self.older and self._holds_all_committed(f)]
         best = max(holders, key=lambda f: f.order, default=None) if not contradictions else None
-        choices = [self._choice(f) for f in sound]
-        choices.sort(key=lambda c: (c.keep is not best, c.loses_known, c.keep in self.older, _below(c.keep.order)))
+        choices = [self._choice(f) for f in sorted(sound, key=lambda f: f.order, reverse=True)]
+        choices.sort(key=lambda c: (c.keep is not best, c.loses_known, c.keep in self.older))
         leading = best or max(self.found, key=lambda f: (f.is_sound, f.order))
         missing = tuple(m for m in leading.members if m.votes and m.id not in self.newest)
         startable = () if contradictions else self._startable()
@@ -489,10 +486,6 @@ def _majority(voting: frozenset[str]) -> int:
     return len(voting) // 2 + 1
 
 
-def _below(order: tuple[int, int]) -> tuple[int, int]:
-    return -order[0], -order[1]
-
-
 # -- choosing --------------------------------------------------------------------------------------------------------
 
 
@@ -517,7 +510,7 @@ def choose(plan: RecoveryPlan, keep: Found, wanted: Sequence[Member], lose: Iter
     given_up = set(lose)
     names = {id(f): name_of(f, plan.found) for f in plan.found}
     _check_keep(plan, keep, names)
-    choice = plan.choice(keep)
+    choice = next((c for c in plan.choices if c.keep is keep), None)
     assert choice is not None
     for loss in choice.losses:
         if not given_up & {names[id(loss.of)], loss.of.path}:
@@ -610,14 +603,14 @@ def members_by_name(plan: RecoveryPlan, keep: Found, names: Sequence[str]) -> Me
     return _with_kept(chosen, plan, keep, "-members")
 
 
-def members_by_peers_json(plan: RecoveryPlan, keep: Found, text: bytes | str, where: str) -> Members:
+def members_by_peers_json(plan: RecoveryPlan, keep: Found, text: str, where: str) -> Members:
     """Parse Consul's peers.json, in both forms: ["ip:port", …] and [{"id", "address", "non_voter"}, …].
 
     Each server must be known to one of the directories, by ID or else by address, because a member needs a key hash.
     The addresses in the file take precedence. Raises BadRequest.
     """
     try:
-        listed = parse_json(text if isinstance(text, str) else decode_text(text, where), where)
+        listed = parse_json(text, where)
     except InputError as e:
         raise BadRequest(str(e)) from None
     if not isinstance(listed, list) or not listed:
