@@ -63,14 +63,13 @@ async def _await_feature_levels(node: ServerNode) -> None:
 
 async def _initialize_mesh_ca(node: ServerNode, mesh_ca: MeshCa) -> None:
     await node.level.raise_it()
-    trust_domain = mesh_ca.first_trust_domain()
     is_sealed = node.level.in_force >= SetAuthority.since
     if mesh_ca.first_config and not (is_sealed and _is_built_in(mesh_ca.first_config)):
         return  # left to `MeshCa.keep`: an unreachable provider must not block the leader's duties
     if is_sealed:
-        await mesh_ca.found(trust_domain)
+        await mesh_ca.found()
     else:
-        fields, key_pem = await asyncio.to_thread(create_root, trust_domain, node.wall_ms(), 1)
+        fields, key_pem = await asyncio.to_thread(create_root, mesh_ca.first_trust_domain(), node.wall_ms(), 1)
         await node.own_write(SetRoot(root=fields, private_key_pem=key_pem, expected_active=""), hold_s=5)
         log.warn(
             "the mesh CA's first root is not sealed: a server is outdated or unreachable",

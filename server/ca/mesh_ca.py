@@ -166,11 +166,11 @@ class MeshCa:
     def first_trust_domain(self) -> str:
         return self._trust_domain or f"{self._node.cluster_id}.consul"
 
-    async def found(self, trust_domain: str) -> None:
+    async def found(self) -> None:
         """Create the first root, unless one exists. Raises RostraError."""
         async with self._changing:  # the leader's duties and `keep` may both get here
             if not self._node.tables.roots.rows:
-                await self._make_first_root(trust_domain)
+                await self._make_first_root(self.first_trust_domain())
 
     async def _make_first_root(self, trust_domain: str) -> None:
         ca = authority_of(self._node.tables)
@@ -194,7 +194,7 @@ class MeshCa:
         if node.level.in_force < SetAuthority.since:
             raise node.level.too_early("connect.ca_config", SetAuthority.since)
         try:
-            await self.found(self.first_trust_domain())
+            await self.found()
         except BadRequest as error:
             self._renewal_at = node.clock() + FIRST_ROOT_RETRY_S
             why = error.message
