@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -260,11 +259,12 @@ async def _connected(access: ConsulAccess) -> AsyncIterator[Consul]:
         context = await asyncio.to_thread(context_from_pems, access["ca_pem"], access["client_pem"])
     except (OSError, ValueError, TypeError) as error:
         raise BadRequest(f"cannot use the certificates for Consul: {error}") from None
-    transport = Transport(access, context)
-    try:
-        yield Consul(transport.send)
-    finally:
-        await transport.close()
+    async with aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(resolver=aiohttp.ThreadedResolver(), ssl=context),
+        timeout=_TIMEOUT,
+        headers={"X-Consul-Token": access["token"], RELAY_HEADER: "consul", "Accept-Encoding": "identity"},
+    ) as session:
+        yield Consul(Transport(session, access).send)
 
 
 # The status of a migration, as the HTTP API shows it.
@@ -319,16 +319,9 @@ def _next_step(coordinator: Coordinator) -> str:
 class Transport:
     """Sends HTTP requests to Consul, and moves to its next address after a failure."""
 
-    def __init__(self, access: ConsulAccess, context: ssl.SSLContext) -> None:
+    def __init__(self, session: aiohttp.ClientSession, access: ConsulAccess) -> None:
         self._addresses = list(access["addresses"])
-        self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(resolver=aiohttp.ThreadedResolver(), ssl=context),
-            timeout=_TIMEOUT,
-            headers={"X-Consul-Token": access["token"], RELAY_HEADER: "consul", "Accept-Encoding": "identity"},
-        )
-
-    async def close(self) -> None:
-        await self._session.close()
+        self._session = session
 
     async def send(self, method: str, target: str, body: bytes | None) -> Reply:
         """Send a request. Only a GET is repeated at the other addresses. Raises Unavailable."""
