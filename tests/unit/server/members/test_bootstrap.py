@@ -27,7 +27,6 @@ from rostra.server.members.bootstrap_protocol import (
     FRESH_S,
     HELLO,
     JOIN,
-    KINDS,
     LISTEN_S,
     MEMBER,
     PREPARE,
@@ -546,7 +545,7 @@ def test_arbitrary_request_is_refused_or_harmless():
         args = {k: chance.choice(junk) if chance.random() < 0.2 else v for k, v in base.items()}
         if isinstance(args.get("proposal"), dict) and chance.random() < 0.5:
             args["proposal"] = {k: chance.choice([v, chance.choice(junk)]) for k, v in args["proposal"].items()}
-        for kind in (*KINDS, "bootstrap.other"):
+        for kind in (HELLO, PREPARE, COMMIT, REFUSE, "bootstrap.other"):
             try:
                 founder().answer(kind, args, B.key_hash, 0)
             except (BadRequest, Denied, TooLarge):
