@@ -858,7 +858,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "NAME.1",
         "the name of a failed node is free although another server has a connection of it",
         "server/members/enrolment.py",
-        ('return f"has a connection to server {name}" if held is True else ""', 'return ""'),
+        ("in replies if is_held is True", "in replies if False"),
         by="tests/attack/test_enrolment.py test_failed_nodes_name_stays_taken_while_it_is_connected",
     ),
     _mutant(
