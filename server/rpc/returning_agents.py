@@ -10,9 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable
 from functools import partial
-from typing import Any
 
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.concurrency.slices import next_slice
@@ -22,12 +20,12 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.state.discovery.catalog import SERF_HEALTH
 from rostra.server.state.discovery.health import InstanceQuery
-from rostra.server.state.engine import pacing
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.transaction import View
 from rostra.server.state.mesh.gateway import GatewayInstances
 from rostra.server.state.tables import Tables
+from rostra.server.state.walks import keys_of
 from rostra.wire.conventions.jitter import return_s
 
 CHECK_EVERY_S = 0.25
@@ -92,10 +90,10 @@ class ReturningAgents:
             released.set()
 
 
-def _failed_nodes(query: Query[Any], index: int, tables: Tables) -> list[str]:
+def _failed_nodes(query: Query[object], index: int, tables: Tables) -> list[str]:
     """Return the nodes that have an instance of `query`, and have failed after `index`."""
     view = View(tables)
-    keys: Iterable[Any] = pacing.paced(query.keys(view))
+    keys = keys_of(query, view)
     return [key[0] for key in keys if _failed_at(tables, key[0]) > index and query.row(view, key) is not None]
 
 
