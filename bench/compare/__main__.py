@@ -1,6 +1,6 @@
 """Compare Rostra with Consul, or with another build of Rostra, in alternating runs.
 
-The exit status is 1 if a row is invalid or falls below its floor.
+The exit status is 1 if a row cannot be measured, if Rostra has errors, or if a ratio is below its floor.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def main() -> int:
         print(f"INVALID ROWS: {', '.join(invalid)}", file=sys.stderr)
     if regressed := [result.row.name for result in results if result.has_regressed]:
         print(f"ROWS BELOW THEIR FLOOR: {', '.join(regressed)}", file=sys.stderr)
-    return 1 if invalid or regressed else 0
+    return 1 if regressed or any(result.has_failed for result in results) else 0
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -1,7 +1,8 @@
 """The lowest acceptable ratio of each row to its peer. A row below its floor has regressed, and fails the run.
 
 A floor is about 60% of the lowest ratio in docs/benchmarks.md, because timings vary that much between runs. For memory,
-which varies little, it is about 80%. `make bench AGAINST=` and `make cost` detect smaller regressions.
+which varies little, it is about 80%. With one client at the leader, the ratio differs twofold between machines, so
+those floors are lower. `make bench AGAINST=` and `make cost` detect smaller regressions.
 """
 
 from __future__ import annotations
@@ -14,10 +15,10 @@ FLOORS = {
     "get-random-64-leader": 0.34,
     "get-random-64-follower": 0.66,
     "get-random-64-client": 1.2,
-    "get-random-1-leader": 1.4,
+    "get-random-1-leader": 0.8,
     "get-random-1-follower": 0.37,
     "get-random-1-client": 0.49,
-    "get-one-1-leader": 1.6,
+    "get-one-1-leader": 0.8,
     "get-one-1-follower": 0.39,
     "get-one-1-client": 0.52,
     "get-repeated-64-leader": 1.5,

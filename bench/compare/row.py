@@ -50,6 +50,12 @@ class Result:
         return self.failure or "; ".join(errors)
 
     @property
+    def has_failed(self) -> bool:
+        """Whether the row is invalid for another reason than the errors of the other side."""
+        own_samples = next(iter(self.samples.values()), [])
+        return bool(self.failure) or any(sample.errors for sample in own_samples)
+
+    @property
     def ratios(self) -> list[float]:
         """How many times better Rostra was in each pair of runs. Empty without a valid comparison."""
         if len(self.samples) != 2 or self.problem:
