@@ -12,7 +12,6 @@ import re
 import shutil
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -26,6 +25,7 @@ from tests.tiers.runner import PYTEST
 #: The tests that use real processes or real Raft.
 DIRECTORIES = ("tests/attack", "tests/cluster", "tests/e2e", "tests/lab", "tests/programs")
 LOGS = Path("build/tests/repeat")
+_SUMMARY = re.compile(r"^\d+ \w+.* in \d+\.\d+s", re.MULTILINE)
 _HUNK = re.compile(r"^@@ \S+ \+(\d+)(?:,(\d+))? @@", re.MULTILINE)
 
 
@@ -34,6 +34,8 @@ def main() -> int:
     parser.add_argument("--base", required=True, help="the commit into which the change will be merged")
     parser.add_argument("--runs", type=int, required=True)
     options = parser.parse_args()
+    if options.runs < 1:
+        parser.error("RUNS must be at least 1")
     tests = changed_tests(options.base)
     if not tests:
         print(f"No end-to-end test differs from {options.base}.")
@@ -44,10 +46,12 @@ def main() -> int:
     cores = len(os.sched_getaffinity(0))
     with _busy_loops(cores), ThreadPoolExecutor(2 * cores) as pool:
         outcomes = list(pool.map(partial(_run, tests, "not alone"), range(options.runs)))
-    outcomes += map(partial(_run, tests, "alone"), range(options.runs))
-    failures = Counter(test for failed in outcomes for test in failed)
-    for test, count in sorted(failures.items()):
-        print(f"FAILED {test} in {count} of {options.runs} runs")
+    failures: dict[str, list[Path]] = {}
+    for number, under_load in enumerate(outcomes):
+        for test, log in (_run(tests, "alone", number) | under_load).items():
+            failures.setdefault(test, []).append(log)
+    for test, logs in sorted(failures.items()):
+        print(f"FAILED {test} in {len(logs)} of {options.runs} runs; see {logs[0]}")
     print(f"{len(tests)} tests ran {options.runs} times each: {len(failures)} failed. The logs are in {LOGS}.")
     return 1 if failures else 0
 
@@ -72,16 +76,17 @@ def _tests_in(path: str) -> Iterator[tuple[str, set[int]]]:
             yield node.name, set(range(first_line, node.end_lineno + 1))
 
 
-def _run(tests: Sequence[str], markers: str, number: int) -> set[str]:
-    """Run the tests once, and return those that failed."""
+def _run(tests: Sequence[str], markers: str, number: int) -> dict[str, Path]:
+    """Run the tests once, and return those that failed, each with the log."""
     log = LOGS / f"{number}-{markers.replace(' ', '-')}.log"
     results = log.with_suffix(".jsonl")
     command = [PYTEST, "-q", "-p", "no:xdist", "-m", markers, f"--results={results}", *tests]
     with log.open("w") as output:
         status = subprocess.call(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
     failed = {test for result in read_results(results).values() for test in result.failed}
-    is_explained = failed or status in (0, 5)  # 5: no test has these markers
-    return failed if is_explained else {f"pytest, with status {status},"}
+    has_finished = _SUMMARY.search(log.read_text(errors="replace"))  # a test may have ended pytest with status 0
+    is_explained = failed or (has_finished and status in (0, 5))  # 5: no test has these markers
+    return dict.fromkeys(failed if is_explained else [f"pytest, which ended early with status {status},"], log)
 
 
 @contextmanager

@@ -6,6 +6,7 @@ A group that fails is repeated once, alone, after all others.
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -78,7 +79,8 @@ class Runner:
             self._on_result(group, result)
         has_failed = any(result.failed for result in results.values())
         if has_failed:
-            print(f"{process.log.read_text(errors='replace')[-_PRINTED_CHARS_MAX:]}\nThe whole output: {process.log}")
+            kept = shutil.copy(process.log, process.log.with_suffix(".failed.log"))  # a later run reuses the name
+            print(f"{process.log.read_text(errors='replace')[-_PRINTED_CHARS_MAX:]}\nThe whole output: {kept}")
         self._ended += 1
         self._ended_s += process.age_s()
         print(f"{self._progress()} {'FAILED' if has_failed else 'ok':6} {process.age_s():4.0f} s  {process.batch}")
