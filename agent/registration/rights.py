@@ -1,4 +1,4 @@
-"""What a registration with an agent may ask for: the ACL permissions that it needs, and the sockets of its proxy.
+"""Checks a registration with an agent: the ACL permissions that it needs, and the socket paths of its proxy.
 
 A proxy connects to `LocalServiceSocketPath` and creates `LocalBindSocketPath` with its own permissions, and Envoy
 replaces whatever is at that path. Without a limit, `service:write` on one service would be enough to reach Docker's
