@@ -191,24 +191,10 @@ class Nodes(_Live, resources.ExternalNodes):
         return found
 
     def write(self, name: str, wanted: Json, there: Json | None) -> None:
-        present = self.load(self.target, {name: there})[name] if there else {"Node": {}, "Services": {}, "Checks": {}}
-        self.target.services_of.pop(name, None)
-        node = wanted["Node"]["Node"]
-        register = path("catalog", "register")
-        if wanted["Node"] != present["Node"]:
-            self.target.put(
-                register, {"NodeMeta" if key == "Meta" else key: one for key, one in wanted["Node"].items()}
-            )
-        on_node = {"Node": node, "SkipNodeUpdate": True}
-        checks = [one for key, one in wanted["Checks"].items() if present["Checks"].get(key) != one]
-        for service_id, service in (("", None), *wanted["Services"].items()):
-            # With its checks, or a new service would be passing for a moment.
-            its_checks = [one for one in checks if one.get("ServiceID", "") == service_id]
-            if its_checks or present["Services"].get(service_id) != service:
-                self.target.put(register, on_node | {"Service": service, "Checks": its_checks})
-        for kind, field in (("Services", "ServiceID"), ("Checks", "CheckID")):
-            for gone in present[kind].keys() - wanted[kind].keys():
-                self.target.put(path("catalog", "deregister"), {"Node": node, field: gone})
+        try:
+            self._register(name, wanted, there)
+        finally:
+            self.target.services_of.pop(name, None)
 
     def delete(self, name: str, there: Json) -> None:
         self.target.services_of.pop(name, None)
@@ -238,7 +224,7 @@ def _services(client: Any, name: str, row: Json) -> Json:
     """Return a listed node's services, which are read again only for a new version."""
     version, services = client.services_of.get(name) or (None, {})
     if version is None or version != row["Version"]:
-        services = (client.get(path("catalog", "node", row["Node"]["Node"])) or {}).get("Services") or {}
+        services = resources.services_on(client, row["Node"]["Node"])
         client.services_of[name] = row["Version"], services
     return dict(services)
 

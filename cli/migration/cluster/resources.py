@@ -352,11 +352,11 @@ class ExternalNodes(Resource[Json, Json]):
     def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         found = {}
         for name, node in some.items():
-            services = client.get(path("catalog", "node", name))
+            services = services_on(client, name)
             checks = client.get(path("health", "node", name))
             found[name] = {
                 "Node": normalized({key: value for key, value in node.items() if key != "Datacenter"}),
-                "Services": {key: normalized(one) for key, one in ((services or {}).get("Services") or {}).items()},
+                "Services": {key: normalized(one) for key, one in services.items()},
                 "Checks": {one["CheckID"]: normalized_check(one) for one in checks},
             }
         return found
@@ -364,21 +364,49 @@ class ExternalNodes(Resource[Json, Json]):
     def write(self, name: str, wanted: Json, there: Json | None) -> None:
         if name.lower() in self.with_agent[self.target]:
             raise ApiError(409, "a Rostra agent has this node name, and manages the node's registrations itself")
-        present = self.load(self.target, {name: there})[name] if there else {"Services": {}, "Checks": {}}
-        operations: list[Json] = [{"Node": {"Verb": "set", "Node": wanted["Node"]}}]
-        operations += [
-            {"Service": {"Node": name, "Verb": "set", "Service": one}} for one in wanted["Services"].values()
-        ]
-        operations += [{"Check": {"Verb": "set", "Check": one}} for one in wanted["Checks"].values()]
-        gone = [one for key, one in present["Checks"].items() if key not in wanted["Checks"]]
-        operations += [{"Check": {"Verb": "delete", "Check": one}} for one in gone]
-        gone = [one for key, one in present["Services"].items() if key not in wanted["Services"]]
-        operations += [{"Service": {"Node": name, "Verb": "delete", "Service": one}} for one in gone]
-        for at in range(0, len(operations), BATCH):
-            self.target.put(path("txn"), operations[at : at + BATCH])
+        self._register(name, wanted, there)
+
+    def _register(self, name: str, wanted: Json, there: Json | None) -> None:
+        """Write the differences of a node, so that no failed instance is passing in the target even for a moment."""
+        present = self.load(self.target, {name: there})[name] if there else {"Node": {}, "Services": {}, "Checks": {}}
+        node = wanted["Node"]["Node"]
+        if unchecked := _unchecked_services(wanted) - _unchecked_services(present):
+            self._confirm_unchecked(node, unchecked)
+        register = path("catalog", "register")
+        on_node = {"Node": node, "Datacenter": self.target.datacenter}
+        if wanted["Node"] != present["Node"]:
+            fields = {"NodeMeta" if key == "Meta" else key: one for key, one in wanted["Node"].items()}
+            self.target.put(register, on_node | fields)
+        checks = [one for key, one in wanted["Checks"].items() if present["Checks"].get(key) != one]
+        for service_id, service in (("", None), *wanted["Services"].items()):
+            its_checks = [one for one in checks if one.get("ServiceID", "") == service_id]
+            if its_checks or present["Services"].get(service_id) != service:
+                self.target.put(register, on_node | {"SkipNodeUpdate": True, "Service": service, "Checks": its_checks})
+        for kind, field in (("Services", "ServiceID"), ("Checks", "CheckID")):
+            for gone in present[kind].keys() - wanted[kind].keys():
+                self.target.put(path("catalog", "deregister"), on_node | {field: gone})
+
+    def _confirm_unchecked(self, node: str, service_ids: set[str]) -> None:
+        """Raise ApiError unless these services have no checks in the source.
+
+        Services and checks are read separately, so a service that came or went between those reads seems to have none.
+        """
+        before = services_on(self.source, node)
+        checked = {one["ServiceID"] for one in self.source.get(path("health", "node", node))}
+        after = services_on(self.source, node)
+        if any(key in checked or key not in before or before[key] != after.get(key) for key in service_ids):
+            raise ApiError(409, "its services changed while they were read; the next run copies them")
 
     def delete(self, name: str, there: Json) -> None:
         self.target.put(path("catalog", "deregister"), {"Node": name, "Datacenter": self.target.datacenter})
+
+
+def services_on(client: Client, node: str) -> dict[str, Json]:
+    return (client.get(path("catalog", "node", node)) or {}).get("Services") or {}
+
+
+def _unchecked_services(node: Json) -> set[str]:
+    return set(node["Services"]) - {one.get("ServiceID") for one in node["Checks"].values()}
 
 
 def normalized_check(row: Json) -> Json:
