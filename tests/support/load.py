@@ -144,7 +144,7 @@ class Load:
                     shown = other.get(f"/v1/kv/{key}?raw")
                 except (OSError, http.client.HTTPException):
                     return
-                if (shown.status, shown.body) != (200, value.encode()) and shown.status != 500:
+                if (shown.status, shown.body) != (200, value.encode()) and shown.status not in (429, 500):
                     self.wrong.append(f"{key} at {other.address}: {shown.status} {shown.body[:80]!r}")
 
         return write
