@@ -21,6 +21,7 @@ from rostra.server.leader.revocation import revoke_node
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import REPLICA, voters
 from rostra.server.state.discovery.catalog import SERF_HEALTH, Deregister, Register
+from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.key_value.lock import member_of
 from rostra.server.state.membership.cluster import ForgetNode, SetMemberStatus
@@ -63,6 +64,14 @@ def is_unused(member: MemberRow) -> bool:
     A real agent reports which CA certificates it trusts (`member.anchors`) right after enrolling.
     """
     return member.role == "client" and not member.voter and not member.anchors
+
+
+def is_only_in_consul(tables: Lookups, member: MemberRow) -> bool:
+    """Return whether a migration copies a member's node from Consul, with its health, until its agent first runs."""
+    migration = tables.migration.get("")
+    name = member.name.lower()
+    is_copied = migration is not None and name in migration.agents and name not in tables.attached_hosts.rows
+    return is_copied and is_unused(member)
 
 
 class NodeHealth:
@@ -457,6 +466,8 @@ class NodeHealth:
 
     async def _register(self, member: MemberRow, alive: bool) -> None:
         tables = self._node.store.tables
+        if is_only_in_consul(tables, member):
+            return
         if not alive and keeps_sessions(self._node) and self._passes(member):
             await self._node.own_write(FailNode(member.name), hold_s=2)
             return
@@ -488,7 +499,7 @@ class NodeHealth:
 
     async def _forget_unused(self, failed: list[MemberRow], now: float) -> None:
         """Remove names that were enrolled but never used, so that no operator has to force-leave them."""
-        unused = {m.key_hash: m for m in failed}
+        unused = {m.key_hash: m for m in failed if not is_only_in_consul(self._node.store.tables, m)}
         self._unused_since = {key: self._unused_since.get(key, now) for key in unused}
         due = [unused[key] for key, since in self._unused_since.items() if now - since > UNUSED_S]
         await self._change_all([(member, partial(self._forget, member)) for member in due[:FORGOTTEN_AT_ONCE]])

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from rostra.mesh.fields import Json
 from rostra.runtime.migration.front import MOVE_PROXIES
+from rostra.server.leader.node_health import is_only_in_consul
 from rostra.server.migration.writer import Writer
 from rostra.server.state.transfer.migration import FINAL, SetHost, phase_of
 from rostra.wire.methods.migration import HostReport
@@ -34,7 +35,9 @@ class Hosts:
         self._reported.set()
 
     def members(self) -> set[str]:
-        return {row.name.lower() for row in self._node.tables.members.rows.values() if row.status != "left"}
+        tables = self._node.tables
+        rows = tables.members.rows.values()
+        return {row.name.lower() for row in rows if row.status != "left" and not is_only_in_consul(tables, row)}
 
     async def forget_departed(self) -> None:
         members = self.members()
