@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.support.processes import die_with_parent
-from tests.tiers.results import read_results
+from tests.tiers.results import last_test, read_results
 from tests.tiers.runner import PYTEST
 
 #: The tests that use real processes or real Raft.
@@ -86,7 +86,8 @@ def _run(tests: Sequence[str], markers: str, number: int) -> dict[str, Path]:
     failed = {test for result in read_results(results).values() for test in result.failed}
     has_finished = _SUMMARY.search(log.read_text(errors="replace"))  # a test may have ended pytest with status 0
     is_explained = failed or (has_finished and status in (0, 5))  # 5: no test has these markers
-    return dict.fromkeys(failed if is_explained else [f"pytest, which ended early with status {status},"], log)
+    early_end = f"pytest, which ended with status {status} in the test {last_test(results)},"
+    return dict.fromkeys(failed if is_explained else [early_end], log)
 
 
 @contextmanager

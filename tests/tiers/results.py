@@ -46,6 +46,12 @@ def read_results(file: Path) -> dict[Group, Result]:
     return dict(results)
 
 
+def last_test(file: Path) -> str:
+    """Return the last test that began. If pytest was killed, it is the one that was running."""
+    marker = file.with_suffix(".last")
+    return (marker.read_text() if marker.exists() else "") or "none"
+
+
 def read_collected(file: Path) -> dict[Group, int]:
     """Return the number of tests in each group."""
     counts: dict[Group, int] = defaultdict(int)
@@ -92,6 +98,10 @@ class _CpuMeter:
 class _Writer:
     def __init__(self, file: Path) -> None:
         self._file = file
+        file.with_suffix(".last").unlink(missing_ok=True)
+
+    def pytest_runtest_logstart(self, nodeid: str) -> None:
+        self._file.with_suffix(".last").write_text(nodeid)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         outcome = "passed" if hasattr(report, "wasxfail") else report.outcome

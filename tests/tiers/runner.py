@@ -17,7 +17,7 @@ from pathlib import Path
 
 from tests.tiers.batches import Batch, may_start, time_left_s
 from tests.tiers.definitions import Group, Suite
-from tests.tiers.results import Result, read_results
+from tests.tiers.results import Result, last_test, read_results
 
 #: Unlike `python -m pytest`, this keeps the repository's root off `sys.path`.
 PYTEST = str(Path(sys.executable).with_name("pytest"))
@@ -70,7 +70,8 @@ class Runner:
         is_explained = status == 0 or any(result.failed for result in results.values())
         for group, result in results.items():
             if not result.failed and (result.finished < self._counts[group] or not is_explained):
-                result.failed.append(f"{group}: pytest ended with status {status} after {result.finished} tests")
+                ending = f"pytest ended with status {status} after {result.finished} tests"
+                result.failed.append(f"{group}: {ending}; the last to begin: {last_test(process.results)}")
             if process.batch.is_repeat:
                 result.flaky = [] if result.failed else self._first_failures[group]
             elif result.failed:

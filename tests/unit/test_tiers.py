@@ -162,6 +162,7 @@ def test_pass_no_longer_counts_after_a_later_failure_or_a_change_of_its_file(pro
     project.write("test_a_alone.crashes", "")
     done, _ = project.run()
     assert "FAILED tests/part/test_a.py (alone): pytest ended with status 0 after 0 tests" in done.out
+    assert "the last to begin: tests/part/test_a.py::test_alone" in done.out
     project.write("test_b_ordinary.fails", "")
     assert project.run("tests/part/test_b.py")[1] == ["test_b_ordinary"] * 2
     project.write("tests/part/test_a.py", TESTS)
