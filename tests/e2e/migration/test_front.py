@@ -218,7 +218,7 @@ def _retire(host: Host) -> None:
     assert "task exited" not in host.agent.process.log
     assert "internal error" not in host.agent.process.log
     host.agent.argv = [word for word in host.agent.argv if not word.startswith(("-http-port", "-dns-port"))]
-    host.processes.restart(host.agent)
+    host.processes.restart(host.agent, wait=False)  # it now has Consul's ports
     eventually("DNS answers on Consul's port", lambda: dig_short(HOST, 8600, "web.service.consul") == [HOST], 10)
     assert eventually("the server is back", lambda: ask("GET", "/v1/kv/watched?raw"), 30) == "cut-over"
     assert ask("GET", "/v1/agent/service/web-sidecar-proxy")["Port"] == 19000
