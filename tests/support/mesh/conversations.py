@@ -93,12 +93,15 @@ def play(conversation: Conversation, listener: socket.socket, connect: Callable[
     with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
         if conversation.has_full_backlog:
             stack.enter_context(socket.socket(listener.family)).connect(listener.getsockname())
-        client = pool.submit(lambda: _Side(CLIENT, connect(), conversation, has_ended).play())
+        connecting = pool.submit(connect)
+        client = pool.submit(lambda: _Side(CLIENT, connecting.result(), conversation, has_ended).play())
         listener.settimeout(_HANG_S)
         if conversation.has_full_backlog:
             time.sleep(0.2)  # the server is busy
             listener.accept()[0].close()
-        server = _Side(SERVER, listener.accept()[0], conversation, has_ended).play()
+        accepted = listener.accept()[0]
+        wait([connecting], _HANG_S)  # an earlier reset would make `connect` itself fail
+        server = _Side(SERVER, accepted, conversation, has_ended).play()
         while not wait([client], 0.05).done:
             if select.select([listener], [], [], 0)[0]:  # a proxy has taken the connection for refused, and tries again
                 listener.accept()[0].close()
