@@ -448,9 +448,10 @@ def admits_by_secret(data_dir: Path) -> bool:
 
 def trusts_enrolment_ca(data_dir: Path) -> bool:
     """Return whether this node was last started with a secret that it trusts. Raises UnusableData."""
-    cluster_anchors = _read_trust(data_dir / "tls" / "trust.json")["anchors_pem"]
+    trust = _read_trust(data_dir / "tls" / "trust.json")
     with suppress(OSError):
-        return len(split_pem((data_dir / "tls" / "anchors.pem").read_text(errors="replace"))) > len(cluster_anchors)
+        anchors = split_pem((data_dir / "tls" / "anchors.pem").read_text(errors="replace"))  # written after the trust
+        return trust["enrolment"] and len(anchors) > len(trust["anchors_pem"])
     return False
 
 

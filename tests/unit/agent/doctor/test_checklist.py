@@ -10,6 +10,8 @@ from rostra.agent.doctor import startup
 from rostra.agent.doctor.checklist import ITEMS
 from rostra.agent.doctor.facts import Facts
 from rostra.agent.doctor.findings import HEALTHY, TESTS, examine
+from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.secret import generate_secret
 
 NAMES = {item.name for item in ITEMS}
 ENCRYPT = "-encrypt=U5nMDtFY3HYnsmEwLDyg1p7ZMDPM3bRSS9BKpFwqdbU="
@@ -70,3 +72,12 @@ def test_enrolled_node_trusts_only_a_secret_that_it_has(flags, is_admitted, expe
     monkeypatch.setattr(startup, "admits_by_secret", lambda _: is_admitted)
     monkeypatch.setattr(startup, "trusts_enrolment_ca", lambda _: False)
     assert startup.trusts_secret(load(["-data-dir=/var/lib/rostra", "-bind=127.0.0.1", *flags])) is expected
+
+
+def test_node_that_was_killed_while_it_dropped_the_secret_no_longer_trusts_it(tmp_path):
+    NodeIdentity.open(tmp_path, "s1", [generate_secret()])
+    assert startup.trusts_enrolment_ca(tmp_path)
+
+    (tmp_path / "tls" / "trust.json").write_text('{"format": 1, "anchors_pem": [], "enrolment": false}')
+
+    assert not startup.trusts_enrolment_ca(tmp_path)
