@@ -27,6 +27,8 @@ from rostra.wire.errors import BadRequest, NotFound, RostraError
 #: An unusual value, by which the copies are recognized.
 TTL_S = 307
 NEW_SERVICE_S = 10.0
+#: The time that Consul's agent gets to finish a reload, during which its lists are incomplete.
+RELOAD_S = 0.1
 #: A sidecar's definition must not set these.
 _NOT_OF_SIDECAR = ("ID", "Kind", "Connect")
 
@@ -88,18 +90,29 @@ class FollowedServices:
         """Return Consul's services and checks. Its lists silently omit what ACLs hide, so removals are confirmed."""
         consul = self._consul
         token = self._attachment.token
-        # In this order, a new service cannot appear without its checks, and so look healthy.
-        services = await consul.read("/v1/agent/services")
-        checks = await consul.read("/v1/agent/checks")
-        for service_id in set(self._attachment.services) - services.keys():
+        services, checks, missing = await self._read_lists()
+        if any(missing):
+            await asyncio.sleep(RELOAD_S)
+            if (await self._read_lists())[2] != missing:
+                raise BadRequest("its services changed during the copy, which is repeated")
+        missing_services, missing_checks = missing
+        for service_id in missing_services:
             status = (await consul.ask(f"/v1/agent/service/{quote(service_id, safe='')}", token)).status
             if status == 200:
                 raise BadRequest(f"service {service_id} was registered during the copy, which is repeated")
             if status in (403, 429) or status >= 500:
                 raise BadRequest(f"Consul hides service {service_id}. {ATTACH_AGAIN}")
-        if set(self._attachment.checks) - checks.keys():
+        if missing_checks:
             await consul.read("/v1/agent/self")  # it is refused while Consul cannot resolve the token
         return services, checks
+
+    async def _read_lists(self) -> tuple[Json, Json, tuple[set[str], set[str]]]:
+        """Return Consul's services and checks, and the IDs of those that they lack since the last pass."""
+        # In this order, a new service cannot appear without its checks, and so look healthy.
+        services = await self._consul.read("/v1/agent/services")
+        checks = await self._consul.read("/v1/agent/checks")
+        known = self._attachment
+        return services, checks, (set(known.services) - services.keys(), set(known.checks) - checks.keys())
 
     async def _renew(self) -> None:
         if time.monotonic() - self._renewed_at < TTL_S / 5:

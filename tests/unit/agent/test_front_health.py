@@ -16,18 +16,27 @@ from tests.support.ports import kept_port
 
 WEB = {"ID": "web", "Service": "web", "Port": 80}
 CHECK = {"CheckID": "up", "ServiceID": "web", "Name": "up", "Notes": "", "Status": "passing", "Output": ""}
+WHOLE = {"/v1/agent/services": {"web": WEB}, "/v1/agent/checks": {"up": CHECK}}
+EMPTY = {"/v1/agent/services": {}, "/v1/agent/checks": {}, "/v1/agent/self": {}}
 
 
 @pytest.fixture
 async def host():
-    """Provide an attached host. Its Consul agent refuses every path that is not in `responses`."""
+    """Provide an attached host. Its Consul agent refuses every path that is not in `responses`.
+
+    A request for a list first takes the next of `states`, if there is one.
+    """
+    states = []
     responses = {
-        "/v1/agent/services": {"web": WEB},
-        "/v1/agent/checks": {"up": CHECK},
+        **WHOLE,
         "/v1/catalog/node/n": {"Services": {"web": WEB}},
     }
 
     async def respond(request):
+        if states and request.path in WHOLE:
+            responses.update(states.pop(0))
+        if request.path == "/v1/agent/service/web" and "/v1/agent/self" in responses:
+            return web.Response(status=404)
         return web.json_response(responses.get(request.path), status=200 if request.path in responses else 403)
 
     local = LocalAgent(node="n", has_acls=True)
@@ -37,7 +46,7 @@ async def host():
         consul = ConsulAgent(attachment, tls_context(attachment))
         followed = services.FollowedServices(local, consul, attachment, AsyncMock())
         await followed.copy()
-        yield SimpleNamespace(local=local, consul=consul, followed=followed, responses=responses)
+        yield SimpleNamespace(local=local, consul=consul, followed=followed, responses=responses, states=states)
         await consul.close()
     await local.stop()
 
@@ -54,6 +63,36 @@ async def test_checks_are_renewed_while_consul_cannot_be_read(host, monkeypatch,
 
     renew.assert_awaited_once_with("up", "passing", "")
     assert "rostra migrate attach" in host.followed.problems[0]
+
+
+@pytest.mark.parametrize("reads_before", range(4))
+async def test_deregistration_never_leaves_a_service_without_its_check(host, reads_before):
+    host.states += [*[WHOLE] * reads_before, EMPTY]
+
+    while host.local.services:
+        assert "up" in host.local.checks
+        await host.followed.copy()
+
+    assert not host.followed.problems
+
+
+@pytest.mark.parametrize("states", [(WHOLE, EMPTY), (EMPTY, EMPTY), (EMPTY, WHOLE)])
+async def test_reload_of_consuls_agent_removes_nothing(host, states):
+    host.states += [*states, WHOLE]
+
+    await host.followed.copy()
+
+    assert "web" in host.local.services
+    assert "up" in host.local.checks
+
+
+async def test_lasting_removal_of_a_check_applies_in_the_same_pass(host):
+    host.states.append(EMPTY | {"/v1/agent/services": {"web": WEB}})
+
+    await host.followed.copy()
+
+    assert "web" in host.local.services
+    assert "up" not in host.local.checks
 
 
 async def test_host_token_registers_only_what_consuls_catalog_has_accepted(host):
