@@ -88,8 +88,6 @@ class FollowedServices:
 
     async def _read(self) -> tuple[Json, Json]:
         """Return Consul's services and checks. Its lists silently omit what ACLs hide, so removals are confirmed."""
-        consul = self._consul
-        token = self._attachment.token
         services, checks, missing = await self._read_lists()
         if any(missing):
             await asyncio.sleep(RELOAD_S)
@@ -97,13 +95,14 @@ class FollowedServices:
                 raise BadRequest("its services changed during the copy, which is repeated")
         missing_services, missing_checks = missing
         for service_id in missing_services:
-            status = (await consul.ask(f"/v1/agent/service/{quote(service_id, safe='')}", token)).status
+            path = f"/v1/agent/service/{quote(service_id, safe='')}"
+            status = (await self._consul.ask(path, self._attachment.token)).status
             if status == 200:
                 raise BadRequest(f"service {service_id} was registered during the copy, which is repeated")
             if status in (403, 429) or status >= 500:
                 raise BadRequest(f"Consul hides service {service_id}. {ATTACH_AGAIN}")
         if missing_checks:
-            await consul.read("/v1/agent/self")  # it is refused while Consul cannot resolve the token
+            await self._consul.read("/v1/agent/self")  # it is refused while Consul cannot resolve the token
         return services, checks
 
     async def _read_lists(self) -> tuple[Json, Json, tuple[set[str], set[str]]]:

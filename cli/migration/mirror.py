@@ -192,7 +192,8 @@ class Mirror:
         present = resource.load(self._consul, lists.target)
         kept = set()
         for name in wanted.keys() | present.keys():
-            may_have_ended = _ends_by_itself(lists.source.get(name) or lists.target[name])
+            row = lists.source.get(name) or lists.target[name]
+            may_have_ended = isinstance(row, dict) and bool(row.get("ExpirationTime") or row.get("Session"))
             if present.get(name) in (known.get(name), wanted.get(name)) or (may_have_ended and name not in present):
                 continue
             what = f"{'' if name in present else DELETED}{resource.name}: {name}"
@@ -215,10 +216,6 @@ def refusal(what: str, why: str) -> str:
             " give them another global-management token with `rostra migrate follow`"
         )
     return f"{what} cannot be copied to Consul: {why[:400]}"
-
-
-def _ends_by_itself(row: object) -> bool:
-    return isinstance(row, dict) and bool(row.get("ExpirationTime") or row.get("Session"))
 
 
 def _only(lists: Lists[Any], names: set[str]) -> Lists[Any]:

@@ -142,12 +142,13 @@ class Nodes(_Live, resources.ExternalNodes):
     def listed(self, client: Client) -> dict[str, Json]:
         _, headers = client.get_with_headers(path("catalog", "services"))
         checks: dict[str, list[Json]] = {}
-        agents = self.with_agent[client] = set()
+        agent_status: dict[str, str] = {}
         nodes = client.get(path("catalog", "nodes"))
         for check in client.get(path("health", "state", "any")):
             checks.setdefault(check["Node"].lower(), []).append(check)
             if check["CheckID"] == _SERF_HEALTH:
-                agents.add(check["Node"].lower())
+                agent_status[check["Node"].lower()] = check["Status"]
+        agents = self.with_agent[client] = set(agent_status)
         members = set(self.job["members"])
         if self.job["direction"] == "to-rostra":
             skipped = (members - self.with_agent[self.source].intersection(self.job["agents"])).union(
@@ -156,7 +157,7 @@ class Nodes(_Live, resources.ExternalNodes):
         else:
             skipped = members.union(agents, self.with_agent[self.source], self.job["agents"])
         if self.is_to_consul and client is self.target:
-            self.failed = {name for name in agents if any(map(_is_agent_failure, checks[name]))}
+            self.failed = {name for name in agents if agent_status[name] == "critical"}
             joining = {node["Node"].lower() for node in nodes if _OF_AN_AGENT in (node.get("Meta") or ())}
             skipped |= joining - self._in_source
         if client is self.source:
@@ -214,10 +215,6 @@ class UnattachedHosts(Nodes):
         if client is self.target:
             hosts |= self.with_agent[client].union(self.job["agents"])  # with those that have left Consul
         return {name: row for name, row in rows.items() if name in hosts}
-
-
-def _is_agent_failure(check: Json) -> bool:
-    return (check["CheckID"], check["Status"]) == (_SERF_HEALTH, "critical")
 
 
 def _services(client: Any, name: str, row: Json) -> Json:

@@ -280,7 +280,6 @@ class Coordinator:
     async def _job(self, *, overwrites: bool) -> CopyJob:
         node_indexes = await self.node.read(_indexes_of_copied_nodes)
         maybe_retired = self.hosts.members() if self.phase.phase == FINAL else ()
-        tables = self.node.tables
         return {
             "direction": "to-rostra" if self.phase.is_consul_home else "to-consul",
             "own": self.writer.row.own,
@@ -288,7 +287,7 @@ class Coordinator:
             "overwrites": overwrites,
             "members": sorted(self.hosts.members()),
             "agents": [name for name in self.writer.row.agents if name not in maybe_retired],
-            "attached": sorted(tables.attached_hosts.rows),
+            "attached": sorted(self.node.tables.attached_hosts.rows),
             "node_indexes": node_indexes,
         }
 

@@ -352,12 +352,10 @@ class ExternalNodes(Resource[Json, Json]):
     def load(self, client: Client, some: Mapping[str, Json]) -> dict[str, Json]:
         found = {}
         for name, node in some.items():
-            services = services_on(client, name)
-            checks = client.get(path("health", "node", name))
             found[name] = {
                 "Node": normalized({key: value for key, value in node.items() if key != "Datacenter"}),
-                "Services": {key: normalized(one) for key, one in services.items()},
-                "Checks": {one["CheckID"]: normalized_check(one) for one in checks},
+                "Services": {key: normalized(one) for key, one in services_on(client, name).items()},
+                "Checks": {one["CheckID"]: normalized_check(one) for one in client.get(path("health", "node", name))},
             }
         return found
 
