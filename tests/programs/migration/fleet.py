@@ -140,6 +140,8 @@ class Fleet:
                 for cluster in clusters:
                     cluster.ask("PUT", "agent/leave", host=host)
             self.power_off(host)
+            if is_graceful and apps:  # a leaving agent of Consul may register its node again, for up to a minute
+                wait_until(f"{host.name} has left Consul", partial(self._has_left, self.consul, host, is_graceful))
             for app in apps:
                 app.is_healthy = False
                 self.discovery.observers.remove(host)
