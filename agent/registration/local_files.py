@@ -128,6 +128,7 @@ class Files:
             outcome = loop.create_future()
             self._waiters.append(outcome)
             if self._committing is None:
+                self._batch_began = time.monotonic()  # `keep_retrying` may look before the task has started
                 self._committing = loop.create_task(self._commit_all(), name="files")
             failed = await outcome
         for path, change in changes.items():

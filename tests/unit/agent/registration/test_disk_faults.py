@@ -1,5 +1,6 @@
 """Neither a full disk nor a damaged file keeps or puts an instance in service."""
 
+import asyncio
 import errno
 import hashlib
 import os
@@ -85,6 +86,19 @@ async def test_change_is_stored_when_the_disk_is_writable_again(tmp_path, monkey
         await eventually(lambda: not conditions.current())
     async with running(tmp_path) as local:
         assert not is_in_service(local)
+
+
+async def test_write_that_has_only_just_been_queued_is_not_overdue(tmp_path):
+    async with running(tmp_path) as local:
+        store = local._store
+        store._batch_began -= 3600
+        saving = asyncio.create_task(store.save("checks", "new", {}))
+        await asyncio.sleep(0)  # the write is now queued, but its batch has not begun
+
+        store._release_if_overdue()
+
+        assert not local.storage_error
+        await saving
 
 
 async def test_retry_does_not_undo_a_later_change(tmp_path):
