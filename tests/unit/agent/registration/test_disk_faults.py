@@ -92,13 +92,17 @@ async def test_write_that_has_only_just_been_queued_is_not_overdue(tmp_path):
     async with running(tmp_path) as local:
         store = local._store
         store._batch_began -= 3600
-        saving = asyncio.create_task(store.save("checks", "new", {}))
-        await asyncio.sleep(0)  # the write is now queued, but its batch has not begun
+        errors = []
 
-        store._release_if_overdue()
+        def look_for_hung_disk():
+            store._release_if_overdue()
+            errors.append(local.storage_error)
 
-        assert not local.storage_error
-        await saving
+        # The callback runs after `save` has queued its write, and before the batch begins.
+        asyncio.get_running_loop().call_soon(look_for_hung_disk)
+        await store.save("checks", "new", {})
+
+        assert errors == [""]
 
 
 async def test_retry_does_not_undo_a_later_change(tmp_path):
