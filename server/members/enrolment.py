@@ -248,8 +248,8 @@ class Enrolment:
         if self._unused >= UNUSED_MAX:
             raise Conflict(
                 f"{self._unused} node names are enrolled but unused (limit {UNUSED_MAX}): each is removed"
-                f" {UNUSED_S:.0f} s after its node has failed, or at once with `rostra force-leave -prune NAME`; this"
-                " node tries again by itself"
+                f" {UNUSED_S:.0f} s after its node has failed, unless a migration copies that node, or at once with"
+                " `rostra force-leave -prune NAME`; this node tries again by itself"
             )
         if not self._pace.allow(peer.address, now):
             raise Conflict(
