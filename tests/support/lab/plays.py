@@ -5,7 +5,10 @@ from __future__ import annotations
 
 def play(ansible, *words):
     done = ansible.play(*words)
-    assert done.returncode == 0, done.stdout.partition("PLAY RECAP")[0][-5000:] + done.stderr
+    # A run goes on without a failed agent, so its error can be far from the end.
+    errors = [line[:3000] for line in done.stdout.splitlines() if line.startswith("fatal: ")][:5]
+    end = done.stdout.partition("PLAY RECAP")[0][-5000:]
+    assert done.returncode == 0, "\n".join([*errors, end, done.stderr])
     return done
 
 
