@@ -1,14 +1,13 @@
 """Inventory hosts that do not exist, for plays on more hosts than one machine can boot.
 
 Ansible does all of its own work for them, but their `ssh` is a script that gives each module a fixed result. If the
-module `rostra_start` has a join token, the script runs this file, which runs a real agent until it has connected.
-The servers would remove a node that has enrolled but never connects.
+module `rostra_start` has a join token, the script runs this file, which runs a real agent until it has reported
+the CAs that it trusts. The servers would remove a node that has enrolled, but has never made that report.
 """
 
 from __future__ import annotations
 
 import json
-import socket
 import subprocess
 import sys
 import tempfile
@@ -18,7 +17,21 @@ from typing import Any
 #: The controller's address in the lab, and the port of the first stand-in's agent.
 _ADDRESS = "10.77.0.1"
 _FIRST_PORT = 10_000
-_CONNECTED = "connected to a server"
+#: The command `rostra`, which exits as soon as the servers have stored the CAs that its agent trusts.
+_AGENT_UNTIL_IN_USE = """
+import os, sys
+from rostra.agent.cluster.membership.enrolment import Certificate
+from rostra.cli.main import main
+
+renew = Certificate.renew
+
+async def renew_and_exit(certificate):
+    await renew(certificate)
+    os._exit(0)
+
+Certificate.renew = renew_and_exit
+sys.exit(main())
+"""
 _INSPECTED = {
     **dict.fromkeys(("needs_installation", "needs_file", "needs_envoy_package", "needs_activation"), False),
     **dict.fromkeys(("has_firewalld", "has_rules", "has_reserved_ports", "has_opened_ports", "has_package"), False),
@@ -51,14 +64,6 @@ def stand_ins(directory: Path, count: int, *, are_enrolled: bool) -> dict[str, A
     return {"hosts": hosts, "vars": {"ansible_ssh_executable": str(ssh), "ansible_user": "root"}}
 
 
-def _await_first_calls(agent_socket: str) -> None:
-    """Read through the servers, after the agent's first calls, by which they know that the node is in use."""
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.connect(agent_socket)
-        connection.sendall(b"GET /v1/catalog/nodes?consistent HTTP/1.0\r\n\r\n")
-        connection.recv(1)
-
-
 def main() -> None:
     arguments = json.loads("{" + ",".join(line for line in sys.stdin if line.startswith('"')) + "}")
     name = arguments["host"]
@@ -67,15 +72,9 @@ def main() -> None:
         config = {"node_name": name, "bind_addr": _ADDRESS, "data_dir": f"{directory}/data", "ports": ports}
         file = Path(directory, "agent.json")
         file.write_text(json.dumps(config | {"join_token": arguments["join_token"]}))
-        command = [Path(sys.executable).with_name("rostra"), "agent", f"-config-file={file}"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as agent:
-            log = ""
-            while not ("agent is running" in log and _CONNECTED in log) and (line := agent.stdout.readline()):
-                log += line
-            if _CONNECTED in log:
-                _await_first_calls(f"{directory}/data/agent.sock")
-            agent.kill()
-    print(json.dumps({"changed": True, "failed": _CONNECTED not in log, "msg": log}))
+        command = [sys.executable, "-P", "-c", _AGENT_UNTIL_IN_USE, "agent", f"-config-file={file}"]
+        agent = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    print(json.dumps({"changed": True, "failed": agent.returncode != 0, "msg": agent.stdout}))
 
 
 if __name__ == "__main__":
