@@ -40,6 +40,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.feature_level import LEVEL
 from tests.support.api.server import Api
 from tests.support.authorizers import Nothing
+from tests.support.cluster.command_output import command_output
 from tests.support.partial_agent import partial_agent
 from tests.support.servers import Cluster, Server
 from tests.support.waiting import eventually
@@ -294,7 +295,7 @@ async def test_no_cli_command_leaks_data_to_denied_caller(tmp_path: Path, capsys
         async def said(command: str, *flags: str) -> str:
             words = [*command.split(), f"-http-addr={world.api.host}:{world.api.port}", *flags]
             await asyncio.to_thread(cli.main, words + ARGUMENTS.get(command, []))
-            return "".join(capsys.readouterr())
+            return command_output(capsys)
 
         before = world.stored()
         for command in commands():

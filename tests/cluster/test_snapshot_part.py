@@ -13,6 +13,7 @@ from rostra.cli.commands.cluster import snapshot_part
 from rostra.cli.main import main
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
 from tests.support.api.server import Api
+from tests.support.cluster.command_output import command_output
 
 
 @pytest.fixture
@@ -27,7 +28,7 @@ def snapshot(api: Api, tmp_path: Path, capsys: Any) -> Any:
         capsys.readouterr()
         rest = [f"-http-addr={api.host}:{api.port}", f"-token={token}", str(tmp_path / "backup.snap")]
         assert await asyncio.to_thread(main, ["snapshot", *words, *rest]) == status, capsys.readouterr()
-        return "".join(capsys.readouterr())
+        return command_output(capsys)
 
     return run
 

@@ -12,6 +12,7 @@ import pytest
 from rostra.cli.main import main
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, manage
 from tests.support.api.server import Api
+from tests.support.cluster.command_output import command_output
 
 Cli = Callable[..., Awaitable[str]]
 PAIR = "source=web&destination=db"
@@ -26,7 +27,7 @@ def cli(capsys: pytest.CaptureFixture[str]) -> Cli:
         capsys.readouterr()
         words = [*shlex.split(line), f"-http-addr={api.host}:{api.port}", f"-token={token}"]
         found = await asyncio.to_thread(main, words)
-        output = "".join(capsys.readouterr())
+        output = command_output(capsys)
         assert found == status, output
         return output
 
