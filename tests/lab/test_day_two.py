@@ -56,14 +56,12 @@ def test_root_checks_the_mesh_without_a_token(ansible):
 
 @pytest.mark.long
 def test_pending_setting_is_shown_and_applied_and_a_failed_restart_is_repaired(ansible):
-    server = ansible.lab.hosts["s1"]
     client = ansible.lab.hosts["c1"]
     variables = ansible.inventory["all"]["vars"]
     variables["rostra_dns_port"] = 8653
     variables["rostra_kv"] = {"app/color": "blue", "app/password": "hunter2"}
     of_server = ansible.inventory["all"]["children"]["rostra_servers"]["hosts"]["s1"]
-    of_server["rostra_http_port"] = 9090
-    server.said("systemctl", "stop", "app")  # `site` refuses a port that is in use
+    of_server["rostra_http_port"] = 9090  # the application has this port
     done = play(ansible, "site", "--diff")
     output = done.stdout + done.stderr
     assert output.count("+ ports.dns = 8653") == 2
@@ -72,8 +70,6 @@ def test_pending_setting_is_shown_and_applied_and_a_failed_restart_is_repaired(a
     assert "c1 needs a restart to apply ports.dns." in output
     assert "not in effect: ports.dns" in client.call("rostra", "doctor").stdout
 
-    server.said(*APPLICATION)
-    eventually("the application has the new port", lambda: server.said("ss", "-Hltn", "sport = :9090"), 30)
     failed = ansible.play("restart")
     assert "The restart has stopped at s1" in failed.stdout, failed.stdout + failed.stderr
     assert ansible.changed(failed)["c1"] == (0, 0)

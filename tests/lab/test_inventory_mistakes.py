@@ -88,15 +88,18 @@ def test_renamed_hosts_are_refused_and_still_start_after_a_reboot(ansible):
     assert set(ansible.changed(play(ansible, "site")).values()) == {(0, 0)}
 
 
-def test_listeners_that_the_node_could_not_open_are_refused(ansible):
+def test_listeners_that_the_node_could_not_open_yet_get_a_warning(ansible):
     api = hosts_of(ansible, "rostra_agents")["api-1"]
     api["rostra_http_port"] = 9090  # the application's
     api["rostra_config"] = {"addresses": {"dns": "10.77.0.250"}}
 
-    output = refusal(ansible, "--limit=api-1")
+    warnings = " ".join(play(ansible, "site", "--limit=api-1").stderr.split())
 
-    assert "127.0.0.1:9090 (ports.http), because another program uses that port" in output
-    assert "10.77.0.250:8600 (ports.dns), because the host does not have that address" in output
+    assert "127.0.0.1:9090 (ports.http), because another program uses that port" in warnings
+    assert "10.77.0.250:8600 (ports.dns), because the host does not have that address" in warnings
+    assert "api-1 needs a restart to apply" in warnings
+    del api["rostra_http_port"], api["rostra_config"]
+    assert "would not start" not in play(ansible, "site", "--limit=api-1").stderr
 
 
 def test_play_repairs_an_agent_that_keeps_failing_to_start(ansible):

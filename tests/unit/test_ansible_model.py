@@ -359,6 +359,8 @@ def test_missing_facts_outside_the_limit_stop_only_a_firewall():
     assert refused.startswith("s2, db: rostra_firewall needs this host's address, but rostra_bind_address cannot")
 
 
+BUSY_PORT = ["dns", "0.0.0.0", 53, "another program uses that port"]
+MISSING_ADDRESS = ["server", "127.0.0.9", 8300, "the host does not have that address"]
 MEMBER = {
     "certificate": "valid",
     "certified_name": "db",
@@ -387,10 +389,10 @@ MEMBER = {
         ({"rostra_datacenter": "dc2"}, {}, "set `rostra_datacenter: dc1`"),
         ({"rostra_user": "mesh"}, {}, "set `rostra_user: rostra`"),
         ({"rostra_data_dir": "/srv/rostra"}, {"is_new": True, "certified_name": ""}, "move that directory"),
-        ({"rostra_bind_address": "127.0.0.9"}, {"lacks_address": True}, "has no address 127.0.0.9"),
+        ({"rostra_bind_address": "127.0.0.9"}, {"lacks_address": True}, None),
         ({"rostra_config": {"data_dir": "/srv/rostra"}}, {}, "remove data_dir"),
         ({"rostra_config": {"data_dir": "/var/lib/rostra/"}}, {}, None),
-        ({}, {"unusable_listeners": [["dns", "0.0.0.0", 53, "another program uses it"]]}, "0.0.0.0:53 (ports.dns)"),
+        ({}, {"unusable_listeners": [BUSY_PORT]}, None),
         ({}, {"has_raft_log": True, "configured": {"server": True}}, "list the host in rostra_servers again"),
         ({}, {"configured": {"server": True}}, None),
         ({"rostra_node_name": "db-01"}, {"certified_name": ""}, None),
@@ -402,6 +404,22 @@ MEMBER = {
 def test_change_is_refused_only_if_the_node_would_not_start_with_it(given, found, remedy):
     obstacles = list(preflight.obstacles_to_start(check(own={"db": given}).models["db"], MEMBER | found))
     assert [remedy in one for one in obstacles] == ([True] if remedy else [])
+
+
+@pytest.mark.parametrize(
+    ("address", "found", "subject"),
+    [
+        ("127.0.0.5", {"unusable_listeners": [BUSY_PORT]}, "0.0.0.0:53 (ports.dns)"),
+        ("127.0.0.9", {"lacks_address": True, "unusable_listeners": [MISSING_ADDRESS]}, "has no address 127.0.0.9"),
+        ("127.0.0.9", {"lacks_address": True, "certified_name": ""}, None),
+        ("127.0.0.5", {"lacks_address": True}, None),
+        ("127.0.0.9", {}, None),
+    ],
+)
+def test_new_address_or_port_that_is_not_available_yet_gets_one_warning(address, found, subject):
+    model = check(own={"db": {"rostra_bind_address": address}}).models["db"]
+    warnings = list(preflight.listener_warnings(model, MEMBER | found))
+    assert [subject in one for one in warnings] == ([True] if subject else [])
 
 
 def run_of(checked, **found):

@@ -81,7 +81,11 @@ class ActionModule(ActionBase):
     def _check_host(self) -> Json:
         operator = self._templar.template(self._vars["rostra_operator_host"])
         anchors = self._raw(operator).get("rostra_looked", {}).get("host", {}).get("anchors", [])
-        result = preflight.judge(self._vars["rostra_model"], self._vars["rostra_looked"]["host"], operator, anchors)
+        model = self._vars["rostra_model"]
+        host = self._vars["rostra_looked"]["host"]
+        for warning in preflight.listener_warnings(model, host):
+            self._display.warning(f"{self._host}: {warning}")
+        result = preflight.judge(model, host, operator, anchors)
         if limits := result.pop("limits"):
             result.update(msg=limits, _ansible_verbose_always=True)
         problems = result.pop("problems")

@@ -101,16 +101,26 @@ def obstacles_to_start(model: Json, host: Json) -> Iterator[str]:
             f"rostra_user: {model['user']} cannot read the node's data, which belongs to {owner}:"
             f" set `rostra_user: {owner}`, or stop its units and change the owner of all of {model['data_dir']}"
         )
-    if name and host.get("lacks_address") and previous.get("bind_addr") != wanted["bind_addr"]:
+
+
+def listener_warnings(model: Json, host: Json) -> Iterator[str]:
+    """Yield each new address or port at which an existing node could not listen now.
+
+    They are not refused, because they apply only at the next restart, and the operator may provide them before it.
+    """
+    if not host.get("certified_name"):
+        return
+    bind_address = wanted_config(model)["bind_addr"]
+    if host["lacks_address"] and host["configured"].get("bind_addr") != bind_address:
         yield (
-            f"rostra_bind_address: the host has no address {wanted['bind_addr']}, so the node would not start:"
-            " configure that address first, or set one that it has"
+            f"rostra_bind_address: the host has no address {bind_address}, so the node would not start."
+            " Before the next restart or reboot, configure that address, or set one that the host has"
         )
-    for listener, address, port, reason in host.get("unusable_listeners", ()) if name else ():
-        if address != wanted["bind_addr"] or not host["lacks_address"]:
+    for listener, address, port, reason in host.get("unusable_listeners", ()):
+        if address != bind_address or not host["lacks_address"]:
             yield (
-                f"the node would not start with a listener on {address}:{port} (ports.{listener}), because {reason}:"
-                " correct that first, or choose another address or port"
+                f"the node would not start with a listener on {address}:{port} (ports.{listener}), because {reason}."
+                " Before the next restart or reboot, correct that, or choose another address or port"
             )
 
 
