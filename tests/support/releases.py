@@ -35,6 +35,7 @@ LEVELS = {
     "0.5.0.dev1": 8,
     "0.5.0": 9,
     "0.6.0": 10,
+    "0.7.0": 11,
 }
 #: The commits of the releases that have no wheel here. Tests that run one skip if the checkout lacks its commit.
 COMMITS = {
@@ -44,6 +45,7 @@ COMMITS = {
     "0.5.0.dev1": "de6a38f2b89733be05858cdc3049be01c85b8a8c",
     "0.5.0": "32d9e892195e84f485c5862daf00e2406f35407b",
     "0.6.0": "8188ffbb56ff8a92d80f184712f77f44fe0ae21d",
+    "0.7.0": "d4864fa505f6258dc98561263efddd1dcdf288d0",
 }
 VERSIONS = list(LEVELS)
 #: The first release of the feature level before this version's. `VERSIONS[-1]` may have this version's level.
