@@ -6,6 +6,7 @@ stderr. The status is 1 for an error, 127 for an unknown command, 130 after Ctrl
 
 from __future__ import annotations
 
+import io
 import os
 import re
 import signal
@@ -130,6 +131,7 @@ def main(argv: list[str] | None = None) -> int:
         _survive_signals(sys.argv[1:])
         open_standard_files()
         _insist_on_utf8()
+        sys.unraisablehook = _report_unraisable
         if len(sys.argv) > 1 and sys.argv[1] not in _KEEP_CORE_DUMPS:
             core_dumps.disable()
     words = sys.argv[1:] if argv is None else argv
@@ -160,6 +162,13 @@ def _survive_signals(words: list[str]) -> None:
         signals.survive(signal.SIGHUP, except_for=signal.SIGUSR2 if is_agent else 0)  # that one stops an agent
     else:
         signals.survive()
+
+
+def _report_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
+    """Ignore the failure to close a file whose constructor Ctrl-C has interrupted. Python 3.13 and later print it."""
+    error = unraisable.exc_value
+    if not (isinstance(error, AttributeError) and isinstance(error.obj, io.IOBase)):
+        sys.__unraisablehook__(unraisable)
 
 
 def _insist_on_utf8() -> None:

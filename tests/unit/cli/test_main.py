@@ -210,6 +210,16 @@ def test_ctrl_c_is_quiet_and_130(rostra_process: Any) -> None:
     assert err == b""
 
 
+@pytest.mark.parametrize(("command", "status"), [("members", 130), ("monitor", 0)])
+def test_ctrl_c_is_quiet_while_a_response_is_being_constructed(agent: Any, command: str, status: int) -> None:
+    interrupt = "socket.socket.makefile = lambda *_: signal.default_int_handler(signal.SIGINT, None)"
+    code = f"import signal, socket, sys; {interrupt}; from rostra.cli.main import main; sys.exit(main())"
+
+    done = subprocess.run([sys.executable, "-c", code, command, f"-http-addr={agent.address}"], capture_output=True)
+
+    assert (done.returncode, done.stderr) == (status, b"")
+
+
 def test_closed_pipe_is_not_an_error(rostra_process: Any, agent: Any) -> None:
     agent.on("GET", "/v1/kv/", [f"key-{i:06}" for i in range(50_000)])
     with rostra_process(
