@@ -6,13 +6,8 @@ import os
 import ssl
 import threading
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from rostra.agent.envoy.credentials import key_watches
 from rostra.agent.envoy.credentials.file_resources import FileResources
@@ -23,7 +18,8 @@ from rostra.agent.xds.shapes import EXTENSIONS, Compiled, Own
 from rostra.runtime.clients.http_client import NotConnected, Unreachable
 from rostra.runtime.concurrency.tasks import Tasks
 from tests.support.identity_provider import running_provider
-from tests.support.mesh.gateway_files import issue, serving
+from tests.support.mesh.gateway_files import serving
+from tests.support.mesh_certs import MeshCA
 from tests.support.mesh_entries import entry
 from tests.support.traffic import App
 from tests.support.waiting import eventually
@@ -116,14 +112,14 @@ async def test_check_targets_applies(issuer):
 
 
 async def test_server_needs_a_trusted_unrevoked_certificate_for_its_name(tmp_path):
-    key = ec.generate_private_key(ec.SECP256R1())
-    pem = (issue(tmp_path, 30, key) / "cert").read_text()
-    other = (issue(tmp_path / "other", 31) / "cert").read_text()
-    since = datetime.now(UTC) - timedelta(1)
-    revoked = [x509.RevokedCertificateBuilder(30, since).build()]
-    name = x509.Name.from_rfc4514_string("CN=30")
-    crl = x509.CertificateRevocationListBuilder(name, since, since + timedelta(9), [], revoked)
-    crl = crl.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
+    """A CA issues the certificate, because OpenSSL 3.6 does not look for a trusted root in its own revocation list."""
+    authority = MeshCA()
+    pem = authority.cert_pem
+    other = MeshCA().cert_pem
+    leaf = authority.leaf("issuer", dns_names=("localhost",))
+    (tmp_path / "cert").write_text(leaf.cert_pem)
+    (tmp_path / "key").write_text(leaf.key_pem)
+    crl = authority.revocation_list(leaf)
 
     def trusting(host="localhost", **ca):
         return fetched(f"https://{host}:{app.port}/", JWKSCluster={"TLSCertificates": {"TrustedCA": ca}})
@@ -131,6 +127,7 @@ async def test_server_needs_a_trusted_unrevoked_certificate_for_its_name(tmp_pat
     with closing(App("127.0.0.1", "issuer", serving(tmp_path))) as app:
         app.page = {"keys": [{"kid": "1"}]}
         assert await trusting(InlineString=f"# é\n{pem}") == app.page
+        assert await trusting(InlineString=pem + authority.revocation_list(authority.leaf("other"))) == app.page
         assert await trusting(InlineBytes=base64.b64encode(pem.encode()).decode()) == app.page
         for host, ca in (("localhost", other), ("127.0.0.1", pem), ("localhost", pem + crl)):
             with pytest.raises(Unreachable, match="not trusted"):
