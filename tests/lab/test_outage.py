@@ -142,7 +142,7 @@ def deployed(lab: hosts.Lab, wheelhouse: Path) -> Site:
         host = lab.add(name)
         about[name] = {"ansible_host": host.address}
         clock = host.directory / "root/opt/clock.so"
-        hosts.run("cc", "-shared", "-fPIC", "-o", str(clock), str(REPO / "tests/support/other_clock.c"))
+        hosts.run("cc", "-std=gnu2x", "-shared", "-fPIC", "-o", str(clock), str(REPO / "tests/support/other_clock.c"))
     check = {"http": "http://127.0.0.1:9090/hostname", "interval": "1s"}
     for name in BACKENDS:
         (lab.hosts[name].directory / "root/etc/systemd/system/app.service").write_text(APPLICATION)

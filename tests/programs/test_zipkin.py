@@ -30,7 +30,7 @@ EDGES = {("edge", "api"), ("edge", "ldap"), *(("web", name) for name in UPSTREAM
 def jar():
     if reason := maven.missing_tools():
         pytest.skip(reason)
-    return maven.download("io.zipkin:zipkin-server:3.5.1:jar:exec")
+    return maven.download("io.zipkin:zipkin-server:3.6.1:jar:exec")
 
 
 @pytest.fixture(scope="module")

@@ -16,18 +16,18 @@ BUILDS = REPO / "build" / "maven"
 JVM_OPTIONS = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-Xmx512m")
 _MAVEN = ("mvn", "--batch-mode", "--quiet")
 #: Without a version, a plugin would depend on the installed Maven.
-_DEPENDENCY_PLUGIN = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1"
+_DEPENDENCY_PLUGIN = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0"
 _GOALS = (
-    "org.apache.maven.plugins:maven-compiler-plugin:3.13.0:compile",
+    "org.apache.maven.plugins:maven-compiler-plugin:3.16.0:compile",
     f"{_DEPENDENCY_PLUGIN}:copy-dependencies",
 )
-_PROPERTIES = {"maven.compiler.release": "17", "project.build.sourceEncoding": "UTF-8"}
+_PROPERTIES = {"maven.compiler.release": "25", "project.build.sourceEncoding": "UTF-8"}
 
 
 def missing_tools() -> str:
     """Return the reason why nothing can be built, or ""."""
     missing = [name for name in ("mvn", "java", "javac") if not shutil.which(name)]
-    return f"{', '.join(missing)} not on the PATH: install Maven, and JDK 17 or later" if missing else ""
+    return f"{', '.join(missing)} not on the PATH: install Maven, and JDK 25 or later" if missing else ""
 
 
 def download(artifact: str) -> Path:

@@ -10,6 +10,8 @@ import subprocess
 from pathlib import Path
 
 SOURCE = Path(__file__).with_suffix(".c")
+#: `gnu2x` is C23, under the name that Debian 12's GCC knows too.
+_C_OPTIONS = ("-std=gnu2x", "-O1", "-Wall", "-Werror", "-shared", "-fPIC")
 
 
 class SlowSync:
@@ -44,7 +46,7 @@ def compiled(directory: Path, source: Path = SOURCE) -> Path | None:
     library = directory / f"{source.stem}.so"
     if not library.exists():
         subprocess.run(
-            [compiler, "-O1", "-Wall", "-Werror", "-shared", "-fPIC", "-o", str(library), str(source), "-ldl"],
+            [compiler, *_C_OPTIONS, "-o", str(library), str(source), "-ldl"],
             check=True,
             timeout=60,
         )

@@ -13,7 +13,7 @@ from tests.support.waiting import PATIENCE
 #: The generations use different clients for Consul's API.
 GENERATIONS = {
     "boot3": {"boot": "3.5.16", "cloud": "2025.0.0"},
-    "boot4": {"boot": "4.2.0", "cloud": "2026.0.0"},
+    "boot4": {"boot": "4.2.1", "cloud": "2026.0.1"},
 }
 
 
