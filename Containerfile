@@ -1,6 +1,6 @@
 # Rostra with Envoy: `podman build -t rostra .`. See docs/operate/container.md.
 # The base image needs glibc, a shell, and Python 3.11 to 3.14 with the venv module.
-ARG BASE=python:3.11-slim-bookworm
+ARG BASE=python:3.14-slim-bookworm
 
 FROM ${BASE} AS build
 ARG PIP_OPTIONS=

@@ -9,7 +9,11 @@ BUILD_VENV := build/venv
 # The environment of Sphinx, which only `make site` uses.
 SITE_VENV := build/site-venv
 
-PYTHON ?= $(firstword $(wildcard $(VENV)/bin/python $(FULL_VENV)/bin/python) python3)
+# If python3 is too new for the libraries, the version in .python-version replaces it where that is installed.
+NEWEST_PYTHON := $(file <.python-version)
+ASSERT_TOO_NEW := import sys; assert sys.version_info[:2] > tuple(map(int, "$(NEWEST_PYTHON)".split(".")))
+DEFAULT_PYTHON = $(or $(shell python3 -c '$(ASSERT_TOO_NEW)' 2>/dev/null && command -v python$(NEWEST_PYTHON)),python3)
+PYTHON ?= $(or $(firstword $(wildcard $(VENV)/bin/python $(FULL_VENV)/bin/python)),$(DEFAULT_PYTHON))
 PIP_FLAGS := --quiet --disable-pip-version-check -c constraints.txt
 
 # Tests start many processes. Without cached bytecode, each would compile all that it imports.
@@ -61,7 +65,7 @@ clean:  ## Remove the environments, build/ and the caches
 
 help:  ## List the targets
 	@awk -F ':.*  ## ' '/^## / { print "\n" substr($$0, 4) } /^[a-z]/ && NF == 2 { printf "  %-18s %s\n", $$1, $$2 }' Makefile
-	@printf '\nPYTHON=python3.14 selects the Python of a new environment.\n'
+	@printf '\nPYTHON=python3.13 selects the Python of a new environment.\n'
 
 ## Long sampling and benchmarks, outside the tiers of tests
 

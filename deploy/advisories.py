@@ -23,9 +23,12 @@ from packaging.version import InvalidVersion, Version
 _PINNED = re.compile(r"^([A-Za-z0-9._-]+)==([^\s;]+)", re.MULTILINE)
 
 
-def pinned(text: str) -> dict[str, Version]:
-    """Return the version of each package in a constraints file."""
-    return {canonicalize_name(name): Version(version) for name, version in _PINNED.findall(text)}
+def pinned(text: str) -> dict[str, list[Version]]:
+    """Return the versions of each package in a constraints file, which can pin another one for each Python."""
+    packages: dict[str, list[Version]] = {}
+    for name, version in _PINNED.findall(text):
+        packages.setdefault(canonicalize_name(name), []).append(Version(version))
+    return packages
 
 
 def advisories(source: Path) -> Iterator[dict[str, Any]]:
@@ -37,15 +40,15 @@ def advisories(source: Path) -> Iterator[dict[str, Any]]:
         yield from (json.loads(archive.read(name)) for name in archive.namelist() if name.endswith(".json"))
 
 
-def found(packages: dict[str, Version], known: Iterable[dict[str, Any]]) -> Iterator[str]:
+def found(packages: dict[str, list[Version]], known: Iterable[dict[str, Any]]) -> Iterator[str]:
     """Return a line for each advisory that affects one of these versions."""
     for advisory in known:
         for affected in () if advisory.get("withdrawn") else advisory.get("affected", ()):
             name = _wheel_of(affected.get("package", {}))
-            version = packages.get(name)
-            if version is not None and _is_affected(version, affected):
-                summary = advisory.get("summary") or str(advisory.get("details", "")).partition("\n")[0]
-                yield f"{name} {version}: {advisory['id']} {summary[:200]}"
+            for version in packages.get(name, ()):
+                if _is_affected(version, affected):
+                    summary = advisory.get("summary") or str(advisory.get("details", "")).partition("\n")[0]
+                    yield f"{name} {version}: {advisory['id']} {summary[:200]}"
 
 
 def _wheel_of(package: dict[str, str]) -> str:

@@ -174,7 +174,7 @@ class DnsServer:
         if {(host, port) for host in hosts} <= {udp.get_extra_info("sockname")[:2] for udp in self._udp}:
             return port
         pairs = bind_pairs(hosts, port)
-        port = pairs[0][0].getsockname()[1]
+        port = int(pairs[0][0].getsockname()[1])
         try:
             while pairs:
                 udp, tcp = pairs[0]

@@ -56,5 +56,5 @@ jobs:
         with:
           persist-credentials: false
       - run: pipx install "$(grep ^uv== constraints.txt)"
-      - run: uv python install 3.14
-      - run: make demo test PYTHON="$(uv python find --managed-python 3.14)"
+      - run: uv python install # the version in .python-version
+      - run: make demo test PYTHON="$(uv python find --managed-python)"

@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [check, demo test skipped, slow, conda, cost]
+        stages: [check, demo test skipped, slow, debian, cost]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
@@ -34,7 +34,7 @@ jobs:
           fetch-depth: 0 # tests build earlier releases from their commits
       - run: git config --global --add safe.directory "$PWD"
       - uses: mamba-org/setup-micromamba@v2
-        if: contains(fromJSON('["check", "slow", "conda"]'), matrix.stages)
+        if: contains(fromJSON('["check", "demo test skipped", "slow"]'), matrix.stages)
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

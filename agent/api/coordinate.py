@@ -62,7 +62,8 @@ async def datacenters(request: Request, agent: Agent) -> Response:
     names = {node_of(key).lower() for key in servers.keys}
     known = await agent.results.fetch(Coordinates(only=tuple(sorted(names))), token=request.token)
     own = [known.rows[name] for name in sorted(names) if name in known.rows]
-    shown = {agent.datacenter: [coordinate_json(row) for row in own]} | {name: [] for name in agent.datacenters.names()}
+    shown = {agent.datacenter: [coordinate_json(row) for row in own]}
+    shown |= {name: [] for name in agent.datacenters.names()}
     places = remote_coordinates(agent.datacenters, [Coordinate(*row[1:5]) for row in own])
     for name, server in remote_servers(agent.datacenters):
         if name in places:

@@ -295,7 +295,7 @@ def _check(given: Json, *, bad_status: str) -> CheckSpec:
     if output_bytes_max < 1:
         raise BadRequest("Invalid check: OutputMaxSize must be positive")
     _check_id("check ID", given["id"])
-    settled = {
+    settled: Json = {
         "type": kind.name,
         "status": given["status"] or "critical",
         "interval_s": max(seconds["interval"], INTERVAL_MIN_S) if kind.probe else 0.0,
@@ -303,7 +303,7 @@ def _check(given: Json, *, bad_status: str) -> CheckSpec:
         "deregister_after_s": max(deregister_after_s, DEREGISTER_AFTER_MIN_S) if deregister_after_s > 0 else 0.0,
         "output_bytes_max": min(output_bytes_max, OUTPUT_BYTES_MAX),
     }
-    same = {name: given[name] for name in _SAME} | {own: seconds[name] for name, own in _SECONDS.items()}
+    same: Json = {name: given[name] for name in _SAME} | {own: seconds[name] for name, own in _SECONDS.items()}
     return CheckSpec(**same | settled)
 
 

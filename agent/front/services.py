@@ -192,7 +192,7 @@ class FollowedServices:
             return
         definition = _service(services[service_id], checks_of)
         if runs_sidecar:
-            sidecar = _service(services[sidecar_id], checks_of) | {"Token": sidecar_token}
+            sidecar: Json = _service(services[sidecar_id], checks_of) | {"Token": sidecar_token}
             if "Address" not in sidecar:  # Consul's proxy then listens on all addresses, and its check uses loopback
                 config = {"bind_address": "0.0.0.0"} | (sidecar["Proxy"].get("Config") or {})
                 sidecar["Proxy"] = sidecar["Proxy"] | {"Config": config}

@@ -91,8 +91,8 @@ async def connections_of(
     replies, reported = await asyncio.gather(of_builtin, ask_envoys(envoys, reporting, source, destination, ends))
     told = dict(zip(ids, replies))
     silent = {i for i in ids if told[i] is None} | (reporting if reported is None else set())
-    rows = [(i, *(row[key] for key in _OF_REPORT)) for i in ids for one in told[i] or () for row in one["connections"]]
-    rows = [row for row in (*rows, *(reported or ())) if _is_row(row)]
+    own = [(i, *(row[key] for key in _OF_REPORT)) for i in ids for one in told[i] or () for row in one["connections"]]
+    rows: list[Any] = [row for row in (*own, *(reported or ())) if _is_row(row)]
     return Host(sum(row[5] for row in rows), tuple(sorted(silent)), tuple(of_envoy), tuple(rows))
 
 

@@ -53,7 +53,7 @@ class Requests:
         self.write("jwt-provider", JSONWebKeySet={"Local": {"JWKS": base64.b64encode(keys.encode()).decode()}})
         self.write("service-intentions", Sources={"Name": "web", "Action": "allow"}, JWT={"Providers": {"Name": "api"}})
         self.until("web is denied without a JWT", lambda got: got[403] == 100)
-        token = jwt.encode({"sub": "ada"}, secret)
+        token = jwt.encode({"sub": "ada"}, jwt.Key.load(secret, "HS256"))
         self.until("it is allowed with one", lambda got: got["api-1"] and not got[403], f"/whoami?access_token={token}")
         self.write("service-intentions", Sources={"Name": "web", "Action": "allow"})
 

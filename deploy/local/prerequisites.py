@@ -13,7 +13,7 @@ import re
 import sys
 
 OLDEST_PYTHON = (3, 11)
-#: The pinned libraries have no wheels for a later Python.
+#: As in .python-version. The wheel of orjson for Python 3.15 needs glibc 2.39, which Debian 12 and RHEL 9 lack.
 NEWEST_PYTHON = (3, 14)
 ENVOY_GLIBC = (2, 31)
 #: The modules that a Python lacks if it was compiled without a library's headers, and Debian's package of each.

@@ -118,7 +118,8 @@ def subsets_named(entry: Json, datacenter: str) -> list[tuple[str, str]]:
     for to in _resolved_to(entry):
         if "Peer" not in to and datacenter in to.get("Datacenters", [to.get("Datacenter", datacenter)]):
             legs.append(to)
-    return sorted({(to.get("Service", entry["Name"]), to["ServiceSubset"]) for to in legs if "ServiceSubset" in to})
+    own: str = entry["Name"]
+    return sorted({(to.get("Service", own), to["ServiceSubset"]) for to in legs if "ServiceSubset" in to})
 
 
 _WEIGHT = Number(0, 100, "weight must be between 0 and 100, not {}", digits=2)

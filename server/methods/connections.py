@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import cast
+from typing import Any, cast
 
 from rostra.acl.authorizer import DENIED, Authorizer
 from rostra.runtime.concurrency.slices import in_slices, next_slice
@@ -120,12 +120,12 @@ class Connections:
                 await asyncio.gather(self._ask_hosts(services, (source, destination, ends), responses), *others)
         finally:
             self._under_way[ends] -= 1
-        hosts = []
+        hosts: list[Any] = []
         for n, name in enumerate(services):
             if not n % 256:
                 await next_slice()
             hosts.append((name if can.node_read(name) else _HIDDEN, *responses.get(name, (None, None))))
-        return {"hosts": hosts, "hides": hides}
+        return AllConnections(hosts=hosts, hides=hides)
 
     async def _services_by_host(self, can: Authorizer, only: str, ends: bool) -> tuple[dict[str, set[str]], bool]:
         """Return (the names of the gateways and services with a sidecar on each node, whether ACLs hid any service).

@@ -209,7 +209,8 @@ class Providers:
         for refetch in (False,) if settings.keys else (False, True):
             for key in self._keys(settings, key_id, deadline, refetch=refetch):
                 with suppress(jwt.PyJWTError, TypeError, ValueError):
-                    return dict(jwt.decode(token, key, algorithms, _SIGNATURE_ONLY))  # type: ignore[arg-type]
+                    verifier = jwt.Key.load(key, str(header.get("alg")))
+                    return dict(jwt.decode(token, verifier, algorithms, _SIGNATURE_ONLY))  # type: ignore[arg-type]
         raise LoginRejected("no known key successfully validated the token signature")
 
     def _keys(self, settings: Settings, key_id: str, deadline: float, *, refetch: bool = False) -> list[Any]:

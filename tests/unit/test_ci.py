@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.processes import REPO, Done, run
 
-STAGES = ["install", "check", "demo", "test", "skipped", "slow", "conda", "cost"]
+STAGES = ["install", "check", "demo", "test", "skipped", "slow", "debian", "cost"]
 SKIPPING_TESTS = """
 import pytest
 
@@ -71,7 +71,7 @@ def summary(done: Done) -> dict[str, str]:
 
 @pytest.mark.parametrize(
     ("failing", "failed"),
-    [("", []), ("python .* slow", ["slow"]), ("as-new-user.*|demo.*", ["demo", "test", "conda"])],
+    [("", []), ("python .* slow", ["slow"]), ("as-new-user.*|demo.*", ["demo", "test", "debian"])],
 )
 def test_all_stages_run_and_each_failure_is_reported(tmp_path: Path, failing: str, failed: list[str]) -> None:
     done = run_ci(tmp_path, failing=failing)

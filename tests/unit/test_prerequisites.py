@@ -67,6 +67,26 @@ def test_environment_of_another_or_a_removed_python_is_refused(tmp_path, python)
     assert "run `make clean` first" in done.err
 
 
+@pytest.mark.parametrize(
+    ("default_version", "is_installed", "chosen"),
+    [("3, 15", True, "python3.14"), ("3, 15", False, "python3"), ("3, 11", True, "python3")],
+)
+def test_default_python_is_replaced_only_if_it_is_too_new(tmp_path, default_version, is_installed, chosen):
+    (tmp_path / "sed").symlink_to(shutil.which("sed"))
+    code = f"import sys; sys.version_info = ({default_version}, 0); exec(sys.argv[2])"
+    (tmp_path / "python3").write_text(f'#!/bin/sh\nexec {sys.executable} -c "{code}" -- "$2"\n')
+    (tmp_path / "python3").chmod(0o755)
+    if is_installed:
+        (tmp_path / "python3.14").symlink_to(sys.executable)
+    without_environments = (f"VENV={tmp_path}/venv", f"FULL_VENV={tmp_path}/full")
+
+    done = make(
+        "--eval=show: ; $(info $(notdir $(PYTHON)))", "--silent", "show", *without_environments, path=str(tmp_path)
+    )
+
+    assert done.out.split() == [chosen]
+
+
 def test_help_lists_every_target_that_the_manual_names():
     pages = [REPO / "README.md", REPO / "CONTRIBUTING.md", *REPO.glob("docs/**/*.md")]
     named = {target for page in pages for target in re.findall(r"(?:`|    )make ([a-z-]+)", page.read_text())}

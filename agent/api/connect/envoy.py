@@ -41,7 +41,7 @@ async def proxies(request: Request, agent: Agent) -> Response:
     failure = delivery.failure("traces")
     for one in shown:
         one |= {"TracesProblem": {"Reason": f"spans {failure.problem}", "Fix": failure.remedy}} if failure else {}
-        one |= {"Traces": seen} if (seen := agent.telemetry.propagation(one["ID"])) else {}
+        one |= {"Traces": seen} if (seen := agent.telemetry.propagation(str(one["ID"]))) else {}
     return json_response(
         shown, headers=acl_filtered_header(request, len(shown) < len(rows)) | anonymous(request, agent)
     )

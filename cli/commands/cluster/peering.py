@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 from rostra.cli.api import Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
@@ -79,7 +80,7 @@ def _read(call: Call) -> None:
     if call.print_if_json(found):
         return
     stream = found["StreamStatus"]
-    rows = [
+    rows: list[list[Any]] = [
         ["Name:", found["Name"]],
         ["ID:", found["ID"]],
         ["State:", found["State"]],

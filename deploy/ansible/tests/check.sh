@@ -4,7 +4,7 @@ set -eu
 tools=$PWD/build/ansible-tools
 [ -x "$tools/bin/ansible-lint" ] || {
     python3 -m venv "$tools"
-    "$tools/bin/pip" install --quiet --disable-pip-version-check ansible-lint "$(grep ^ansible-core== constraints.txt)"
+    "$tools/bin/pip" install --quiet --disable-pip-version-check -c constraints.txt ansible-lint
 }
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT

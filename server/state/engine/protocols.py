@@ -7,7 +7,7 @@ RPCs and in the Raft log (`wire/codec.py`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from typing import Any, ClassVar, Protocol, TypeVar
 
 from rostra.acl.authorizer import Authorizer
@@ -38,7 +38,7 @@ class Command(Protocol[Result_co]):
         """
 
 
-class Query(Protocol[Row_co]):
+class Query(Hashable, Protocol[Row_co]):
     """A read of the replicated state, answered as rows by key. An agent receives each row as a `WireRow`.
 
     An invalidation names the key of a changed row. A query whose rows have other keys converts it in a method

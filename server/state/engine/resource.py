@@ -355,7 +355,7 @@ def regroup(groups: dict[str, dict[K, None]], item: K, before: Iterable[str], af
         groups.setdefault(name, {})[item] = None
 
 
-def discard(items: list[Any], item: object) -> None:
+def discard(items: list[Any], item: Any) -> None:
     at = bisect_left(items, item)
     if at < len(items) and items[at] == item:
         del items[at]
