@@ -48,11 +48,11 @@ lab:  ## Run the tests with Ansible and systemd hosts in the same way
 
 lab-ansible: ANSIBLE ?= ansible-core==2.17.0 jinja2==3.0.0
 lab-ansible: ANSIBLE_PYTHON ?= $(FULL_VENV)/bin/python
-lab-ansible: ONLY ?= $(patsubst %,tests/lab/test_%.py,ansible_vault ansible_modules released_inventories inventory_mistakes day_two)
+lab-ansible: MAIN_TESTS := $(patsubst %,tests/lab/test_%.py,ansible_vault ansible_modules released_inventories inventory_mistakes day_two)
 lab-ansible: venv-full  ## Run the collection's main tests with its oldest Ansible, or with ANSIBLE="PACKAGE..."
 	@"$(ANSIBLE_PYTHON)" -m venv --clear build/other-ansible
 	@build/other-ansible/bin/pip install --quiet --disable-pip-version-check $(ANSIBLE)
-	@ROSTRA_ANSIBLE_BIN="$(CURDIR)/build/other-ansible/bin" ROSTRA_REQUIRE_LAB=1 $(FULL_VENV)/bin/pytest -q -m "" $(ONLY)
+	@ROSTRA_ANSIBLE_BIN="$(CURDIR)/build/other-ansible/bin" ROSTRA_REQUIRE_LAB=1 $(FULL_VENV)/bin/pytest -q -m "" $(or $(ONLY),$(MAIN_TESTS))
 
 repeat:  ## Run each end-to-end test that differs from BASE=origin/main RUNS=20 times under load; needs root
 	@bash .ci/run install repeat

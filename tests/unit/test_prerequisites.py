@@ -87,6 +87,14 @@ def test_default_python_is_replaced_only_if_it_is_too_new(tmp_path, default_vers
     assert done.out.split() == [chosen]
 
 
+def test_selection_of_tests_in_the_environment_reaches_the_recipes():
+    command = ["make", "--silent", "--eval=show: ; @echo $$ONLY", "show"]
+
+    done = run(command, cwd=REPO, env={"PATH": os.environ["PATH"], "ONLY": "tests/attack"})
+
+    assert done.out.split() == ["tests/attack"]
+
+
 def test_help_lists_every_target_that_the_manual_names():
     pages = [REPO / "README.md", REPO / "CONTRIBUTING.md", *REPO.glob("docs/**/*.md")]
     named = {target for page in pages for target in re.findall(r"(?:`|    )make ([a-z-]+)", page.read_text())}
