@@ -31,6 +31,7 @@ LATE_ATTEMPTS = 3
 FILL_BYTES = 256 << 10
 FILL_S = 25.0
 RAFT = "/v1/operator/raft/"
+_ALREADY_ADMITTED = "is a server of this cluster already"
 OPERATE_S = 60.0
 
 Kind = Callable[[], Awaitable[str]]
@@ -397,7 +398,7 @@ class Faults:
             removed = await asyncio.to_thread(self._operate, host, "DELETE", f"peer?id={node_id}", "was not found")
             await asyncio.to_thread(host.wipe)
             host.start()
-            added = await asyncio.to_thread(self._operate, host, "POST", f"peer?name={host.name}")
+            added = await asyncio.to_thread(self._operate, host, "POST", f"peer?name={host.name}", _ALREADY_ADMITTED)
             voted = await asyncio.to_thread(self._wait_voter, host)
         return f"{host.name}: removed in {removed:.1f} s, admitted in {added:.1f} s, votes in {voted:.1f} s"
 
@@ -406,12 +407,15 @@ class Faults:
             node_id = (host.data_dir / "node-id").read_text().strip()
             removed = await asyncio.to_thread(self._operate, host, "DELETE", f"peer?id={node_id}", "was not found")
             await self._hold(0.0, 2.0)
-            added = await asyncio.to_thread(self._operate, host, "POST", f"peer?name={host.name}")
+            added = await asyncio.to_thread(self._operate, host, "POST", f"peer?name={host.name}", _ALREADY_ADMITTED)
             voted = await asyncio.to_thread(self._wait_voter, host)
         return f"{host.name}: removed in {removed:.1f} s, admitted again in {added:.1f} s, votes in {voted:.1f} s"
 
-    def _operate(self, but: Host, method: str, what: str, also_done: str = "\0") -> float:
-        """Retry a request on other servers, which may have faults too, until it succeeds. Return the seconds taken."""
+    def _operate(self, but: Host, method: str, what: str, also_done: str) -> float:
+        """Retry a request on other servers, which may have faults too, until it succeeds. Return the seconds taken.
+
+        `also_done` is part of the error that says that an earlier attempt, whose response was lost, has taken effect.
+        """
         others = itertools.cycle([host for host in self.cluster.servers if host is not but])
         began = time.monotonic()
 
