@@ -17,7 +17,7 @@ from tests.support import maven
 from tests.support.processes import REPO, ROSTRA, Process, eventually, free_port
 from tests.support.waiting import PATIENCE
 
-VERSION = "26.8.4"
+VERSION = "26.7.5"
 PASSWORD = "pass word&1"
 START_S = 150
 

@@ -59,7 +59,9 @@ def ports(site):
         "deleteIdleStats": True,
         "backends": [str(RECEIVERS / "statsd_backend.cjs")],
     }
-    statsd = site.start(["node", STATSD, site.write("statsd.json", config)])
+    statsd = site.start(
+        ["node", "--require", RECEIVERS / "restore_util_log.cjs", STATSD, site.write("statsd.json", config)]
+    )
     text = COLLECTD_CONFIG.format(directory=site.directory, host=HOST, port=ports["collectd"])
     collectd = site.start([COLLECTD, "-f", "-C", site.write("collectd.conf", text)])
     eventually("both listen", lambda: "server is up" in statsd.log and "Listening on" in collectd.log, WAIT_S)

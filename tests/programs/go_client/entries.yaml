@@ -6,7 +6,7 @@ stored:
     ValidateClusters: true
     TLS:
       Incoming: &tls {TLSMinVersion: TLSv1_2, TLSMaxVersion: TLSv1_3, CipherSuites: &ciphers [TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256]}
-      Outgoing: *tls
+      Outgoing: {<<: *tls, ECDHCurves: [P-256]}
     HTTP:
       SanitizeXForwardedClientCert: true
       Incoming:
@@ -214,3 +214,5 @@ refused:
     <<: *provider
     JSONWebKeySet:
       Remote: {URI: *uri, JWKSCluster: {TLSCertificates: {CaCertificateProviderInstance: {InstanceName: a, CertificateName: b}}}}
+  CredentialInjection: {Kind: terminating-gateway, Name: x, CredentialInjection: {UDSPath: /socket, MessageTimeout: 1s}}
+  Credential: {Kind: terminating-gateway, Name: x, Services: [{Name: bank, Credential: {Mode: inject, BindingID: a}}]}
