@@ -1,6 +1,8 @@
 """The collection passes ansible-lint and the sanity tests of ansible-test, which the script installs into build/."""
 
+import os
 import subprocess
+import sys
 
 import pytest
 
@@ -10,4 +12,8 @@ pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 
 def test_collection_passes_lint_and_sanity_tests() -> None:
-    assert subprocess.call(["sh", "deploy/ansible/tests/check.sh"], cwd=REPO, stdin=subprocess.DEVNULL) == 0
+    """The lab's Python selects ansible-core 2.19. The sanity tests of 2.22 install a package from GitHub."""
+    command = ["sh", "deploy/ansible/tests/check.sh"]
+    environment = os.environ | {"PYTHON": sys.executable}
+
+    assert subprocess.call(command, cwd=REPO, env=environment, stdin=subprocess.DEVNULL) == 0

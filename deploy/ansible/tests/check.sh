@@ -3,7 +3,7 @@
 set -eu
 tools=$PWD/build/ansible-tools
 [ -x "$tools/bin/ansible-lint" ] || {
-    python3 -m venv "$tools"
+    "${PYTHON:-python3}" -m venv "$tools"
     "$tools/bin/pip" install --quiet --disable-pip-version-check -c constraints.txt ansible-lint
 }
 scratch=$(mktemp -d)
@@ -20,4 +20,5 @@ import subprocess, sys
 for words in (["ensurepip"], ["pip", "install", *(word for word in sys.argv if "==" in word)]):
     subprocess.run([sys.executable, "-m", *words], check=True)
 PYTHON
+ln -sf get_pip_24_2.py "$tools/.ansible/test/cache/get_pip_25_2.py" # each pinned ansible-core names another version
 HOME=$tools ansible-test sanity --python "$(python -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
