@@ -7,9 +7,14 @@ between nodes (`runtime/tls/contexts.py`) and between proxies (`connect_proxy/tl
 
 from __future__ import annotations
 
+import re
 import ssl
+from contextlib import suppress
 
 from rostra.runtime.parsing.inputs import in_memory
+
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+_CRL = re.compile(r"-----BEGIN X509 CRL-----[^-]+-----END X509 CRL-----")
 
 
 def client_context(*, ca_file: str = "", ca_path: str = "", ca_pem: str = "", verify: bool = True) -> ssl.SSLContext:
@@ -36,6 +41,30 @@ def context_from_pems(ca_pem: str, client_pem: str) -> ssl.SSLContext:
         with in_memory(client_pem) as path:
             context.load_cert_chain(path, password="")
     return context
+
+
+def without_revoked_roots(bundle: str) -> str:
+    """Remove each root that a CRL in the bundle revokes with the root's own key. OpenSSL 3.6 would still trust it."""
+    crl_pems = _CRL.findall(bundle)
+    if not crl_pems:
+        return bundle
+    return _CERTIFICATE.sub(lambda found: "" if _revokes_itself(found[0], crl_pems) else found[0], bundle)
+
+
+def _revokes_itself(certificate_pem: str, crl_pems: list[str]) -> bool:
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+
+    for crl_pem in crl_pems:
+        # What cannot be parsed here is left to OpenSSL.
+        with suppress(TypeError, ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+            certificate = x509.load_pem_x509_certificate(certificate_pem.encode())
+            crl = x509.load_pem_x509_crl(crl_pem.encode())
+            is_listed = crl.get_revoked_certificate_by_serial_number(certificate.serial_number) is not None
+            is_own_crl = crl.issuer == certificate.issuer == certificate.subject
+            if is_listed and is_own_crl and crl.is_signature_valid(certificate.public_key()):  # type: ignore[arg-type]
+                return True
+    return False
 
 
 def describe(error: ssl.SSLError) -> str:

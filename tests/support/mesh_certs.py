@@ -55,10 +55,10 @@ class MeshCA:
         self.cert_pem = self._cert.public_bytes(serialization.Encoding.PEM).decode()
         self._chain_pem = self.cert_pem if parent else ""
 
-    def revocation_list(self, leaf: LeafPair) -> str:
-        """A CRL that revokes only this leaf."""
+    def revocation_list(self, cert_pem: str) -> str:
+        """A CRL that revokes only this certificate."""
         since = dt.datetime.now(dt.UTC) - dt.timedelta(days=1)
-        serial = x509.load_pem_x509_certificate(leaf.cert_pem.encode()).serial_number
+        serial = x509.load_pem_x509_certificate(cert_pem.encode()).serial_number
         revoked = [x509.RevokedCertificateBuilder(serial, since).build()]
         builder = x509.CertificateRevocationListBuilder(self._name, since, since + dt.timedelta(days=9), [], revoked)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()

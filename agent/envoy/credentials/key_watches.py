@@ -24,7 +24,7 @@ from pathlib import Path
 
 from rostra.acl.claims import signing_keys
 from rostra.agent.xds.filters.jwt_keys import FetchSettings, KeySource
-from rostra.runtime.clients.client_tls import client_context
+from rostra.runtime.clients.client_tls import client_context, without_revoked_roots
 from rostra.runtime.clients.http_client import ConnectionFailed, Direct, NotConnected, Tls, Unreachable, fetch
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.concurrency.tasks import Tasks, retry, wait_at_most
@@ -248,7 +248,7 @@ def normalized(body: bytes) -> str:
 def _trust(ca_pem: str) -> Tls:
     try:
         # Revocation lists are loaded only from a file. A bundle's comments need not be ASCII.
-        with in_memory(ca_pem.encode("ascii", "ignore").decode()) as path:
+        with in_memory(without_revoked_roots(ca_pem.encode("ascii", "ignore").decode())) as path:
             context = client_context(ca_file=path)
     except ssl.SSLError:
         raise NotConnected("the agent cannot read any CA certificate (see TrustedCA)") from None

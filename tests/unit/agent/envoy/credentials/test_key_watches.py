@@ -112,14 +112,16 @@ async def test_check_targets_applies(issuer):
 
 
 async def test_server_needs_a_trusted_unrevoked_certificate_for_its_name(tmp_path):
-    """A CA issues the certificate, because OpenSSL 3.6 does not look for a trusted root in its own revocation list."""
     authority = MeshCA()
     pem = authority.cert_pem
     other = MeshCA().cert_pem
     leaf = authority.leaf("issuer", dns_names=("localhost",))
     (tmp_path / "cert").write_text(leaf.cert_pem)
     (tmp_path / "key").write_text(leaf.key_pem)
-    crl = authority.revocation_list(leaf)
+    crl = authority.revocation_list(leaf.cert_pem)
+    roots_crl = authority.revocation_list(pem)
+    unrelated_crl = authority.revocation_list(authority.leaf("other").cert_pem)
+    namesakes_crl = MeshCA().revocation_list(pem)  # the same issuer's name and serial number, but another key
 
     def trusting(host="localhost", **ca):
         return fetched(f"https://{host}:{app.port}/", JWKSCluster={"TLSCertificates": {"TrustedCA": ca}})
@@ -127,9 +129,15 @@ async def test_server_needs_a_trusted_unrevoked_certificate_for_its_name(tmp_pat
     with closing(App("127.0.0.1", "issuer", serving(tmp_path))) as app:
         app.page = {"keys": [{"kid": "1"}]}
         assert await trusting(InlineString=f"# é\n{pem}") == app.page
-        assert await trusting(InlineString=pem + authority.revocation_list(authority.leaf("other"))) == app.page
+        assert await trusting(InlineString=pem + unrelated_crl) == app.page
+        assert await trusting(InlineString=pem + unrelated_crl + namesakes_crl) == app.page
         assert await trusting(InlineBytes=base64.b64encode(pem.encode()).decode()) == app.page
-        for host, ca in (("localhost", other), ("127.0.0.1", pem), ("localhost", pem + crl)):
+        for host, ca in (
+            ("localhost", other),
+            ("127.0.0.1", pem),
+            ("localhost", pem + crl),
+            ("localhost", pem + roots_crl),
+        ):
             with pytest.raises(Unreachable, match="not trusted"):
                 await trusting(host, InlineString=ca)
         with pytest.raises(NotConnected, match="cannot read any CA"):
