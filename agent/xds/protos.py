@@ -19,23 +19,9 @@ from rostra.agent.xds.session import Asked, Encoded, Update
 from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, EXTENSIONS, JWT_SUFFIX, LISTENERS, ROUTES, SECRETS, Key
 from rostra.mesh.fields import Json
 
-#: The numbers of Envoy 1.39's fields of `Http2ProtocolOptions`, which the package xds-protos lacks.
-_NEWER_HTTP2_FIELDS = {"stream_reset_burst": 21, "stream_reset_rate": 22}
-
-
-def _add_newer_fields(file: Any) -> None:
-    (options,) = (one for one in file.message_type if one.name == "Http2ProtocolOptions")
-    known = {field.name for field in options.field}
-    for name, number in _NEWER_HTTP2_FIELDS.items():
-        if name not in known:
-            options.field.add(name=name, number=number, type_name=".google.protobuf.UInt64Value")
-
-
 _POOL = descriptor_pool.DescriptorPool()
 _API = zlib.decompress(files(__package__).joinpath("envoy_api.bin").read_bytes())
 for _file in descriptor_pb2.FileDescriptorSet.FromString(_API).file:
-    if _file.name == "envoy/config/core/v3/protocol.proto":
-        _add_newer_fields(_file)
     _POOL.Add(_file)
 
 
