@@ -77,7 +77,8 @@ from typing import Any, NamedTuple
 #:    The removal of a member with a raised `session_failure_timeout` ends its sessions first.
 #:    The barrier mode "lease".
 #:    `tags` and `held_for` of the health guard's losses.
-LEVEL = 11
+#: 12:
+LEVEL = 12
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
 #: The lowest value of `max_feature_level`. Tests roll back to every kept release from this level on.
