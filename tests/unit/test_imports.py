@@ -21,8 +21,15 @@ TREES = ("acl", "agent", "cli", "connect", "connect_proxy", "dns", "mesh", "runt
 ALLOWED = {
     "wire": (),
     "runtime": ("wire",),
-    "acl": ("wire.errors", "wire.values.pattern"),
-    "mesh": ("acl", "wire.values.ciphers", "wire.values.durations", "wire.errors", "wire.values.pattern"),
+    "acl": ("wire.errors", "wire.values.pattern", "wire.values.shell"),
+    "mesh": (
+        "acl",
+        "wire.values.ciphers",
+        "wire.values.durations",
+        "wire.errors",
+        "wire.values.pattern",
+        "wire.values.shell",
+    ),
     "server.state": (
         "acl",
         "mesh",
@@ -33,6 +40,7 @@ ALLOWED = {
         "wire.own_server",
         "wire.reasons",
         "wire.values.durations",
+        "wire.values.shell",
         "wire.conventions.local_accessor",
         "wire.conventions.lock_timing",
     ),
@@ -70,6 +78,7 @@ ALLOWED = {
         "wire.values.address",
         "wire.values.coordinate",
         "wire.values.durations",
+        "wire.values.shell",
         "wire.values.text",
         "wire.errors",
         "runtime.migration.front",
