@@ -19,7 +19,6 @@ from rostra.agent.http.reading.reads import Reads
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape
 from rostra.runtime.caches.sized_cache import sized_cache
-from rostra.runtime.consul_version import CURRENT
 from rostra.server.state.discovery.event import EventRow, Events, FireEvent
 from rostra.server.state.engine.rows import read_row
 from rostra.wire.errors import BadRequest, NoLeader
@@ -48,18 +47,15 @@ async def fire(request: Request, agent: Agent) -> Response:
 
 
 async def every(request: Request, agent: Agent) -> Response:
-    """Lists those of the datacenter's last 256 events that select this node.
+    """Lists those of the datacenter's last 256 events that select this node, and were fired after the agent started.
 
     As in Consul, `X-Consul-Index` is computed from the newest event's ID, so it may also decrease.
-
-    Beyond Consul: unless `consul_api` is "1.22", it includes events from before the agent started. Their `LTime` is at
-    most `X-Rostra-Start-Index`.
     """
     reads = request.reads
     if reads.options.mode != "stale":
         await agent.start_index.ensure_known(agent.servers)
     start_index = agent.start_index.index  # until it is known, all events are earlier ones
-    after = (start_index or sys.maxsize) if agent.config.consul_api == CURRENT else 0
+    after = start_index or sys.maxsize
     name = request.query.get("name")
     node = agent.node_name
     services = tuple(sorted((service_id, service.row.tags) for service_id, service in agent.local.services.items()))

@@ -124,7 +124,8 @@ async def checks(request: Request, agent: Agent) -> Response:
     """Lists the checks of all instances of a service."""
     name = request.require("service", "Missing service name")
     metas = request.query.all("node-meta")
-    view = view_for(tag_selection((), request.query.get("filter")), _CHECKS, *metas, rules=rules_for(metas=metas))
+    selection = tag_selection((), request.query.get("filter"), by_metadata=bool(metas))
+    view = view_for(selection, _CHECKS, *metas, rules=rules_for(metas=metas))
     reads = request.reads
     response = await reads.answer(ServiceInstances(name, selected_meta(request)), view)
     if _waits_for_signals(request):
@@ -183,9 +184,8 @@ def _instances(
     rules = rules_for(passing=passing and rule is None, tags=tags, metas=metas)
     if rule is not None:
         rules = (InMesh(rule), *rules)
-    return view_for(
-        tag_selection(tags, expression), _INSTANCE, passing if rule is None else rule, tags, metas, rules=rules
-    )
+    selection = tag_selection(tags, expression, by_metadata=bool(metas))
+    return view_for(selection, _INSTANCE, passing if rule is None else rule, tags, metas, rules=rules)
 
 
 _OF_INSTANCES = read_parameters("cached explain filter near passing tag node-meta ns peer merge-central-config")

@@ -52,5 +52,6 @@ class CheckSpec:
     failures_before_warning: int = 0
     failures_before_critical: int = 0
     disable_flap_damping: bool = False
+    enable_flap_damping: bool = False  # the definition explicitly sets `disable_flap_damping` to false
     deregister_after_s: float = 0.0  # 0: never
     output_bytes_max: int = OUTPUT_BYTES_MAX

@@ -302,6 +302,8 @@ def _check(given: Json, *, bad_status: str) -> CheckSpec:
         "timeout_s": timeout_s or kind.timeout_s,
         "deregister_after_s": max(deregister_after_s, DEREGISTER_AFTER_MIN_S) if deregister_after_s > 0 else 0.0,
         "output_bytes_max": min(output_bytes_max, OUTPUT_BYTES_MAX),
+        "disable_flap_damping": given["disable_flap_damping"] is True,
+        "enable_flap_damping": given["disable_flap_damping"] is False,
     }
     same: Json = {name: given[name] for name in _SAME} | {own: seconds[name] for name, own in _SECONDS.items()}
     return CheckSpec(**same | settled)

@@ -95,7 +95,7 @@ CHECK = Table(
         failures_before_critical="consecutive failures before the status becomes `critical`; not for an alias",
         output_max_size="maximum stored output in bytes; at most 4096",
     ),
-    fields(types.SWITCH, disable_flap_damping="apply every status change immediately, even if the check flaps"),
+    fields(types.OPTIONAL_SWITCH, disable_flap_damping="`false` enables flap damping, and `true` disables it"),
     fields(
         types.TEXT,
         http="URL to request: 2xx passes, 429 is a warning, and anything else is critical",

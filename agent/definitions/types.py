@@ -173,6 +173,7 @@ STATUS = Scalar("a string", values.TEXT.read, "", values.one_of("passing", "warn
 NAMESPACE = Scalar("a string", _namespace, "", values.TEXT._replace(read=_file_namespace))
 WHOLE = Scalar("a whole number", _whole, 0, values.WHOLE)
 SWITCH = Scalar("true or false", values.SWITCH.read, False, values.SWITCH)
+OPTIONAL_SWITCH = Scalar("true or false", values.SWITCH.read, None, values.SWITCH)
 ON_SWITCH = Scalar("true or false", values.SWITCH.read, True, values.SWITCH)
 DURATION = Scalar(_A_DURATION, _duration, None, Kind('a duration in quotes, such as "10s"', _duration_text, str))
 NANOSECONDS = Scalar(_A_DURATION, _nanoseconds)

@@ -50,7 +50,7 @@ class Subset:
     #: Imported rows include terminating gateways, which apply the service's subsets themselves.
     passes_gateways: bool = False
     rule: MeshRule = DEFAULT_RULE
-    tags: str | None = None  # the selection by tags, see `tag_holds.py`
+    tags: str | None = None  # the selection, see `tag_holds.py`
 
     @classmethod
     def of_query(cls, query: QueryRow | None, port: str, rule: MeshRule) -> Subset:
@@ -58,7 +58,7 @@ class Subset:
         if query is None:
             return cls(query="none", chooses=lambda row: False)
         ignored = tuple(query.ignore_check_ids or ())
-        tags = query_selection(query.tags)
+        tags = query_selection(query.tags, by_metadata=bool(query.node_meta or query.service_meta))
         return cls("", query.only_passing, port, ignored, repr(query), chooser(query), rule=rule.lenient, tags=tags)
 
     @classmethod

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Protocol
 from rostra.agent.checks import kinds, tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, WARNING, Result, Thresholds, cap_reported, expired_output
 from rostra.agent.checks.exposed import ExposedChecks
-from rostra.agent.checks.flaps import Flaps
+from rostra.agent.checks.flaps import HELD_ABOVE, Flaps
 from rostra.agent.checks.periodic import Deadline, run_periodically
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.cluster.interface import Servers
@@ -80,7 +80,7 @@ class CheckSettings(Protocol):
     check_update_interval_s: float
     output_bytes_max: int
     discard_output: bool
-    disable_flap_damping: bool
+    disable_flap_damping: bool | None
     recovery: Recovery
 
     def random(self) -> float: ...
@@ -316,7 +316,9 @@ class CheckRunner:
         is_new_outcome = has_failed is (check.critical_since is None)
         if is_new_outcome:
             check.critical_since = time.monotonic() if has_failed else None
-        check.row = check.after(status, shown, loop.time(), may_hold=not self._settings.disable_flap_damping)
+        check.row = check.after(
+            status, shown, loop.time(), may_hold=check.is_damped(self._settings.disable_flap_damping)
+        )
         if status != previous_result and check.row.definition and check.row.status == row.status:
             self.held_changes.add(row.id, previous_result, status, shown)
         has_changed = check.row.status != row.status or check.row.definition != row.definition
@@ -343,7 +345,7 @@ class CheckRunner:
             check.output_timer = loop.call_at(check.quiet_until, self._announce_output, check)
 
     def _log_status(self, check: LocalCheck, *, was: str) -> None:
-        """Log a status change with the start of its output. Lines are rate limited unless flap damping limits them."""
+        """Log a status change with the start of its output. A flapping check that is not held is rate limited."""
         row = check.row
         level = "info" if row.status == PASSING else "warn"
         service = {"service": row.service_id}
@@ -355,7 +357,7 @@ class CheckRunner:
             **({"output": row.output[:LOGGED_OUTPUT_CHARS_MAX]} if row.output else {}),
         }
         event = "check is flapping; its status is held until it is stable" if row.definition else "check changed"
-        if check.is_damped and not self._settings.disable_flap_damping:
+        if row.definition or check.flaps.score(asyncio.get_running_loop().time()) <= HELD_ABOVE:
             log.write(level, event, fields)
         else:
             self._statuses.write(level, event, f"{row.id} {row.status} {event}", fields)

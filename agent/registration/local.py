@@ -137,7 +137,7 @@ class LocalAgent:
     check_update_interval_s: float = CHECK_UPDATE_INTERVAL_S
     output_bytes_max: int = OUTPUT_BYTES_MAX
     discard_output: bool = False
-    disable_flap_damping: bool = False
+    disable_flap_damping: bool | None = None
     random: Callable[[], float] = _random.random
     port_is_busy: Callable[[str, int], bool] = port_is_busy_here
     wall: Callable[[], float] = time.time

@@ -66,10 +66,15 @@ class LocalCheck(Struct, eq=False):
         is_local_alias = spec is not None and spec.type == ALIAS.name and spec.alias_node in ("", node)
         return spec.alias_service if spec is not None and is_local_alias else None
 
-    @property
-    def is_damped(self) -> bool:
-        """Return whether flap damping applies. An alias needs none, because the checks that it mirrors are damped."""
-        return self.spec is not None and not self.spec.disable_flap_damping and self.spec.type != ALIAS.name
+    def is_damped(self, disabled_by_agent: bool | None) -> bool:
+        """Return whether flap damping applies: the agent or the check enables it, and neither disables it.
+
+        An alias is never damped, because it shows the status of other checks.
+        """
+        spec = self.spec
+        if spec is None or spec.type == ALIAS.name or spec.disable_flap_damping or disabled_by_agent:
+            return False
+        return spec.enable_flap_damping or disabled_by_agent is False
 
     @property
     def lacks_result(self) -> bool:
@@ -87,7 +92,7 @@ class LocalCheck(Struct, eq=False):
         if status != flaps.status:
             self.changes += 1
         worst = flaps.observe(status, now)
-        if not (may_hold and self.is_damped):
+        if not may_hold:
             flaps.release()  # otherwise, enabling damping would bring back an earlier failure
         if not flaps.is_held(now):
             is_same = status == row.status and output == row.output and not row.definition

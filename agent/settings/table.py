@@ -432,8 +432,8 @@ class Config:
         "Maximum size of stored check output, in bytes.")
     discard_check_output: bool = reloadable(False, SWITCH, "discard_check_output", "",
         "Do not store check output.")
-    disable_flap_damping: bool = reloadable(False, SWITCH, "disable_flap_damping", "",
-        "Disable flap damping for this agent's checks.")
+    disable_flap_damping: bool | None = reloadable(None, SWITCH, "disable_flap_damping", "",
+        "False enables flap damping for this agent's checks. True disables it even for checks that enable it.")
     health_history_retention_s: float = setting(7 * 86400.0, DURATION, "health_history.retention", "",
         "How long a server keeps the health history.")
     health_history_mb: int = setting(64, between(1, 1024), "health_history.max_size_mb", "",
@@ -448,7 +448,7 @@ class Config:
         "Apply envoy_*_json and envoy_*_url. Anyone who can register a service can then run code in Envoy.")
     proxy_socket_dirs: tuple[str, ...] = setting((), shaped(TEXTS, "/.*", "/run/mesh"), "proxy.socket_dirs", "",
         "Directories in which proxies that are registered over HTTP may use Unix sockets.")
-    replace_forwarded_headers: bool = setting(False, SWITCH, "proxy.replace_forwarded_headers", "",
+    replace_forwarded_headers: bool = setting(True, SWITCH, "proxy.replace_forwarded_headers", "",
         "Make gateways without trusted hops discard the Forwarded and X-Forwarded-* headers of their clients.")
     tcp_engine: str = setting("builtin", one_of("builtin", "envoy"), "proxy.tcp_engine", "",
         "The proxy that serves the TCP listeners of this agent's sidecars: builtin or envoy.")

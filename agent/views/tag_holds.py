@@ -4,7 +4,10 @@ A tag often marks a role, such as a database's primary. Many failed replicas say
 they must not keep a former primary in the results for its tag. The servers decide for which tags an instance is held
 (`server/state/discovery/health_guard_decision.py`). Older servers name no tags, so their holds apply to none.
 
-A *selection* is what a lookup asks of tags: one tag in lower case, `ANY_TAGS` for any other condition on tags, or None.
+The servers count failures only by service and by tag, so a lookup that selects by anything else sees the true status.
+
+A *selection* is what a lookup selects by: one tag in lower case, `ANY_TAGS` for any other condition on tags,
+`OTHER_FIELDS` for a condition on metadata or other fields, or None for the whole service.
 """
 
 from __future__ import annotations
@@ -20,25 +23,38 @@ from rostra.agent.views.row_filters import Reason, Rule, guarded
 from rostra.runtime.caches.sized_cache import sized_cache
 from rostra.server.state.engine.rows import ANY_TAGS, GUARDED, GUARDED_TAGS, CheckRow, guarded_status, read_row
 
+#: It differs from every tag, because selections have tags in lower case.
+OTHER_FIELDS = "OTHER"
+
 _TAG = r'"?([\w.-]+)"?'
 _HAS_ONE_TAG = re.compile(rf"\s*(?:{_TAG}\s+in\s+Service\.?Tags|Service\.?Tags\s+contains\s+{_TAG})\s*")
+_TAGS_OR_VALUE = re.compile(r"""\bService\.?Tags\b|"(?!/)(?:\\.|[^"\\])*"|`[^`]*`""")
 
 
-def tag_selection(tags: Sequence[str], expression: str = "") -> str | None:
+def tag_selection(tags: Sequence[str], expression: str = "", *, by_metadata: bool = False) -> str | None:
     """Return the selection of a lookup with these tags and this filter expression."""
+    if by_metadata:
+        return OTHER_FIELDS
     asked = {tag.lower() for tag in tags}
     if one := _HAS_ONE_TAG.fullmatch(expression):
         asked.add((one[1] or one[2]).lower())
-    elif "Tags" in expression:
-        return ANY_TAGS
+    elif expression:
+        return OTHER_FIELDS if _may_name_other_fields(expression) else ANY_TAGS
     if len(asked) > 1:
         return ANY_TAGS
     return asked.pop() if asked else None
 
 
-def query_selection(tags: Sequence[str] | None) -> str | None:
+def _may_name_other_fields(expression: str) -> bool:
+    """Return False only if a filter names no field but the tags. Every field's name has an upper-case letter."""
+    rest = _TAGS_OR_VALUE.sub("", expression)
+    return rest != rest.lower()
+
+
+def query_selection(tags: Sequence[str] | None, *, by_metadata: bool = False) -> str | None:
     """Return the selection of a prepared query, in which `!a` stands for the instances without the tag `a`."""
-    return ANY_TAGS if any(tag.startswith("!") for tag in tags or ()) else tag_selection(tags or ())
+    has_negation = any(tag.startswith("!") for tag in tags or ())
+    return ANY_TAGS if has_negation and not by_metadata else tag_selection(tags or (), by_metadata=by_metadata)
 
 
 def seen_by(selection: str | None, row: Row) -> Row:
@@ -46,7 +62,7 @@ def seen_by(selection: str | None, row: Row) -> Row:
     if selection is None or not (held := guarded(row[2])):
         return row
     held_for = read_row(CheckRow, held[0]).definition.get(GUARDED_TAGS)
-    if type(held_for) is tuple and (ANY_TAGS in held_for or selection in held_for):
+    if selection != OTHER_FIELDS and type(held_for) is tuple and (ANY_TAGS in held_for or selection in held_for):
         return row
     return row[0], row[1], tuple(map(with_true_status, row[2]))
 

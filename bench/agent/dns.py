@@ -95,7 +95,7 @@ def overflown(node: Node) -> int:
 
 
 def health(fleet: Fleet, verdicts: Verdicts, changes: int) -> None:
-    """Time how soon DNS follows a check. Each change uses another service, to avoid flap damping."""
+    """Time how soon DNS follows a check. Each change uses another service."""
     here = fleet["c2"]
     there = fleet["c1"]
     took_ms = []

@@ -10,7 +10,7 @@ from typing import Any
 from bench.processes import DNS, Failure, Node
 from tests.support import dns_client
 
-#: Changes of status are spread over this many checks, because one check would be damped as flapping.
+#: Changes of status are spread over this many checks, because earlier releases damp one check as flapping.
 CHECKS = 8
 HOSTS = ("host-0", "host-1", "host-2")
 RULES = "\n".join(f'{resource}_prefix "" {{ policy = "write" }}' for resource in ("key", "node", "service", "session"))

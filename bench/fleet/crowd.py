@@ -121,7 +121,7 @@ class Crowd:
             proxy = {"DestinationServiceName": "mesh", "LocalServicePort": 8000}
             wanted.append({"ID": PROXY, "Name": PROXY, "Kind": "connect-proxy", "Port": 21000, "Proxy": proxy})
         for one in wanted:
-            check = {"CheckID": one["ID"], "TTL": "24h", "Status": "passing"}
+            check = {"CheckID": one["ID"], "TTL": "24h", "Status": "passing", "DisableFlapDamping": False}
             await agent.parts.local.register_service({**one, "Check": check})
 
     async def _until_ready(self, agent: LightAgent) -> None:

@@ -150,7 +150,7 @@ def service(stage: Stage, options: Namespace, to: Verdicts) -> None:
 
 
 def flap(stage: Stage, options: Namespace, to: Verdicts) -> None:
-    """Toggle a check on 1% of the agents between passing and critical once a second."""
+    """Toggle a check on 1% of the agents between passing and critical once a second, with flap damping enabled."""
     _populate(stage)
     agents = random.sample(range(stage.layout.agents), max(1, round(stage.layout.agents * (options.share or 0.01))))
     seconds = 2 * math.ceil(options.seconds / 4)
@@ -188,7 +188,7 @@ def intention(stage: Stage, options: Namespace, to: Verdicts) -> None:
 def _changes(
     stage: Stage, options: Namespace, to: Verdicts, rate: float, of: Callable[[str], bool], bar_ms: float | None = None
 ) -> tuple[Window, list[float]]:
-    """Return changes that set each check to warning once, which avoids flap damping and the health guard."""
+    """Return changes that set each check to warning once, which avoids flap damping."""
     layout = stage.layout
     agents = range(stage.layout.agents)
     instances = [(n, i, name) for n in agents for i, name in layout.instances_on(n).items() if of(name)]

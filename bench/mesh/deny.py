@@ -136,7 +136,6 @@ def register(web: Node, api: Node) -> None:
                 "HTTP": f"http://{api.address}:{HEALTH}/",
                 "Interval": f"{INTERVAL_S:g}s",
                 "Timeout": "1s",
-                "DisableFlapDamping": True,
             },
             "Connect": sidecar(api),
         },

@@ -15,7 +15,7 @@ from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.discovery.health_guard import AgeLosses
-from rostra.server.state.discovery.health_guard_decision import DEFAULTS
+from rostra.server.state.discovery.health_guard_decision import settings_of
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import RostraError
 
@@ -43,7 +43,7 @@ class Ages:
         if losses and losses[-1][0] > self._newest:
             self._newest = losses[-1][0]
             seen.append((now, self._newest))
-        window_s = tables.guard.get("", DEFAULTS).window_ms / 1000
+        window_s = settings_of(tables).window_ms / 1000
         while seen and now - seen[0][0] >= window_s:
             self._over = seen.popleft()[1]
         if not losses:

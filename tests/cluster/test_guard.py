@@ -31,7 +31,7 @@ async def test_held_instances_are_replicated_and_released_by_next_leader(tmp_pat
             return all(server.node.tables.held == set(keys) for server in cluster.servers.values())
 
         await eventually(lambda: {server.node.level.in_force for server in cluster.servers.values()} == {LEVEL})
-        for command in (SetGuard(window_ms=3_600_000), *map(instance, range(4)), *map(report, range(4))):
+        for command in (SetGuard(50, window_ms=3_600_000), *map(instance, range(4)), *map(report, range(4))):
             await write(command)
         await eventually(lambda: all_hold(("n3", "i")))
         await cluster.stop((await cluster.leading()).node.name)

@@ -57,7 +57,7 @@ async def test_node_can_only_make_its_own_instances_worse(tmp_path: Path, monkey
         for service_id in ("", "consul"):
             assert not await deregister(link, service_id)
 
-        await link.write(SetGuard(window_ms=3_600_000))
+        await link.write(SetGuard(50, window_ms=3_600_000))
         for name in "bcde":
             assert await report(name, name)
         assert (own, "e") in tables.held

@@ -53,7 +53,7 @@ async def test_held_changes_outlive_their_service_and_every_servers_file(tmp_pat
         link = cluster.session(leader)
         check = {"id": "service:web", "service_id": "web", "output": "in the catalog"}
         await link.write(Register(first, skip_node_update=True, service={"name": "web"}, checks=(check,)))
-        await local.register_service({"Name": "web", "Check": {"TTL": "1h"}})
+        await local.register_service({"Name": "web", "Check": {"TTL": "1h", "DisableFlapDamping": False}})
         for number in range(8):
             for status in ("passing", "critical"):
                 await local.set_ttl_status("service:web", status, f"{status} {number}")

@@ -42,7 +42,10 @@ async def status(request: Request, agent: Agent) -> Response:
 
 
 async def configure(request: Request, agent: Agent) -> Response:
-    """Updates the health guard's `Percent`, `AtLeast` and `Window`. Omitted fields keep their values."""
+    """Updates the health guard's `Percent`, `AtLeast` and `Window`. Omitted fields keep their values.
+
+    The guard is off while `Percent` is 100, which is the default.
+    """
     body = read_body(request, _SETTINGS)
     named = (_SETTINGS.in_json(name) for name, value in request.json_object().items() if value is not None)
     given = {field.name: body[field.name] or 0 for field in named if field is not None}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from rostra.cli.api import ApiError, path
@@ -18,6 +19,7 @@ _AUTOPILOT = path("operator", "autopilot", "configuration")
 _STATE = path("operator", "autopilot", "state")
 _FEATURES = path("operator", "features")
 _GUARD = path("operator", "guard")
+_GUARD_IS_OFF = "The health guard is off. To enable it, run `rostra operator guard set-config -percent=50`."
 
 # -- raft --------------------------------------------------------------------------------------------------------------
 
@@ -229,7 +231,7 @@ def _guard_status(call: Call) -> None:
     if call.print_if_json(found):
         return
     if found["Percent"] == 100:
-        say("The health guard is off: a service may lose all of its instances at once.")
+        say(_GUARD_IS_OFF)
     else:
         share = f"{found['Percent']}% of a service's instances (but at least {found['AtLeast']})"
         say(f"Failing health checks may remove up to {share} within {found['Window']}.")
@@ -259,6 +261,10 @@ def _set_guard(call: Call) -> None:
     with failing("Error setting the guard"):
         call.client.put(_GUARD, given)
     say("Configuration updated!")
+    if call["percent"] is None:
+        with suppress(Failed):  # the write has succeeded
+            if call.client.get(_GUARD)["Percent"] == 100:
+                note(_GUARD_IS_OFF)
 
 
 # -- features ----------------------------------------------------------------------------------------------------------
@@ -413,7 +419,7 @@ COMMANDS = {
     ),
     "guard set-config": Command(
         "operator guard set-config [options]",
-        "Change how many instances a service may lose at once",
+        "Enable the health guard, or change how many instances a service may lose at once",
         _set_guard,
         (
             Flag(
@@ -423,7 +429,7 @@ COMMANDS = {
             ),
             Flag(
                 "percent",
-                "Percentage of instances that may be removed within a window. 100 disables the guard. Initially 50.",
+                "Percentage of instances that may be removed per window. Initially 100, which disables the guard.",
                 "whole",
             ),
             Flag(

@@ -34,8 +34,8 @@ COMMANDS = {
             FORMAT,
         ),
         http_flags="server",
-        text="/v1/event/list returns those of the last 256 events that select the agent's node, and supports"
-        " blocking queries.",
+        text="/v1/event/list returns those of the last 256 events that select the agent's node and were fired after"
+        " the agent started. It supports blocking queries.",
         max_args=1,
         example="rostra event -name=deploy -service=web v1.4.2",
     )

@@ -39,9 +39,7 @@ OFFLINE_START = """offline_start {
   mesh = true # proxies start without servers; their keys are stored in data_dir
   http = true # without servers, applications get the last known instances
 }"""
-#: Nor must an upgrade change the headers that applications get.
-PROXY = "proxy {\n  replace_forwarded_headers = true # gateways discard their clients' X-Forwarded-* headers\n}"
-#: Nor must it begin to remove nodes.
+#: Nor must an upgrade begin to remove nodes.
 RECONNECT_TIMEOUT = 'reconnect_timeout = "168h" # clients that are failed or left for a week are removed'
 READY_S = 60.0
 _RPC_PORT = 8300
@@ -353,7 +351,7 @@ def _write(file: Path, call: Call, data_dir: Path, node: str, datacenter: str, *
     lines = [f"{name} = {json.dumps(value)}" for name, value in {**common, **settings}.items() if value]
     if settings["server"]:
         lines.append(RECONNECT_TIMEOUT)
-    lines += [OFFLINE_START, PROXY]
+    lines.append(OFFLINE_START)
     acl = '\nacl {\n  enabled = true\n  default_policy = "deny"\n  enable_token_persistence = true\n}\n'
     with failing_on_os_error():
         file.parent.mkdir(mode=0o755, parents=True, exist_ok=True)

@@ -18,7 +18,7 @@ from sortedcontainers import SortedList, SortedSet
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.discovery.catalog import invalidate_instance
-from rostra.server.state.discovery.health_guard_decision import DEFAULTS, GUARD_SINCE, GuardRow, LossRow
+from rostra.server.state.discovery.health_guard_decision import GUARD_SINCE, GuardRow, LossRow, settings_of
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import K, Pair, Resource, Table
 from rostra.server.state.engine.rows import CheckRow, ServiceRow
@@ -67,7 +67,7 @@ class SetGuard(Struct, OperatorCommand, frozen=True):
     def apply(self, tx: Tx) -> bool:
         for problem in self.problems():
             raise BadRequest(problem)
-        old = tx.tables.guard.get("", DEFAULTS)
+        old = settings_of(tx.tables)
         given = (self.percent, self.at_least, self.window_ms)
         values = tuple(was if value is None else value for value, was in zip(given, old))
         if values != old[:3]:
@@ -147,12 +147,13 @@ class GuardState(Struct, OperatorQuery, frozen=True):
 
     def keys(self, view: View) -> list[tuple[str, ...]]:
         view.reads("table:guard")
+        view.reads("table:cluster")  # the default settings depend on the feature level
         return [SETTINGS_KEY, *sorted(view.tables.held)]
 
     def row(self, view: View, key: Any) -> GuardRow | LossRow | None:
         tables = view.tables
         if key == SETTINGS_KEY:
-            return tables.guard.get("", DEFAULTS)
+            return settings_of(tables)
         return tables.losses.rows[key] if key in tables.held else None
 
     def visible(self, can: Authorizer, key: object, row: GuardRow | LossRow) -> bool:

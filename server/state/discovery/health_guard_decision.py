@@ -1,8 +1,8 @@
 """Decide whether an instance that just failed a check is shown as failing, or is *held*: still shown as passing.
 
-The health guard holds instances when too many instances of one service fail within a time window. Each failure is
-recorded as a `LossRow`. The row has an index but no timestamp, because the leader decides by its own clock when the
-failure expires.
+The health guard is off until an operator enables it. It then holds instances when too many instances of one service
+fail within a time window. Each failure is recorded as a `LossRow`. The row has an index but no timestamp, because the
+leader decides by its own clock when the failure expires.
 
 Only queries for service instances show a held instance as passing. The stored checks keep their true status, so a
 critical check still ends sessions. A lookup by tag gets a held instance only if too many of the instances with that tag
@@ -20,6 +20,7 @@ from hashlib import blake2b
 from typing import Annotated, NamedTuple
 
 from rostra.server.state.discovery.event import EVENT_SIZE_MAX, EventRow, add_event, order_of
+from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Pair
 from rostra.server.state.engine.rows import ANY_TAGS, GUARDED, GUARDED_TAGS, CheckRow, ServiceRow, is_maintenance
@@ -29,6 +30,8 @@ from rostra.wire.feature_level import Since
 #: No loss is recorded below this feature level: a server of the first release would reach a different state.
 GUARD_SINCE = 3
 TAGS_SINCE = 11
+#: Below this feature level, a guard without stored settings is on. Older servers and Raft logs depend on that.
+OFF_BY_DEFAULT_SINCE = 12
 EVENT_NAME = "rostra:guard"
 #: The guard's maximum share of the stored events, so that a large outage does not evict the users' events.
 EVENTS_MAX = 16
@@ -66,7 +69,13 @@ class LossRow(NamedTuple):
     held_for: Annotated[tuple[str, ...], Since(11)] = ()  # see `_held_for`
 
 
-DEFAULTS = GuardRow()
+_ON = GuardRow()
+_OFF = GuardRow(percent=100)
+
+
+def settings_of(tables: Lookups) -> GuardRow:
+    """Return the settings that an operator has stored, or else the defaults of the cluster's feature level."""
+    return tables.guard.get("", _OFF if tables.level >= OFF_BY_DEFAULT_SINCE else _ON)
 
 
 def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
@@ -121,7 +130,7 @@ def _has_failed(old: CheckRow, new: CheckRow) -> bool:
 
 def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
     tables = tx.tables
-    settings = tables.guard.get("", DEFAULTS)
+    settings = settings_of(tables)
     by_service: dict[str, list[Pair]] = {}
     for key in paced(keys):
         forget_loss(tx, key)  # a passing instance has a loss only after a restore
@@ -162,7 +171,7 @@ def _held_for(
     """
     if tables.lost_by_tags[name, tags] >= allowed:
         return (ANY_TAGS,)
-    settings = tables.guard.get("", DEFAULTS)
+    settings = settings_of(tables)
     found = []
     for tag in tags:
         lost = tables.lost_by_tags[name, tag]

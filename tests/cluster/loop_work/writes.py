@@ -139,6 +139,7 @@ def _busy_node(size):
 
 
 def _failures(size):
+    yield health_guard.SetGuard(percent=50)
     for status in ("passing", "critical"):
         yield from (instance(f"node-{n}", "flaky", status) for n in range(size))
 

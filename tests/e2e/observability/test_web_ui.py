@@ -561,9 +561,9 @@ def test_audit_has_a_time_range(tab: Visit) -> None:
 def test_flapping_check_and_instance_held_by_health_guard_are_marked(tab: Visit, shop: Shop) -> None:
     api = shop.api
     ids = [f"herd-{n}" for n in range(4)]
-    api.done("/v1/operator/guard", {"Window": "1h"})
+    api.done("/v1/operator/guard", {"Percent": 50, "Window": "1h"})
     for one in ids:
-        check = {"CheckID": one, "TTL": "1h", "Status": "passing"}
+        check = {"CheckID": one, "TTL": "1h", "Status": "passing", "DisableFlapDamping": False}
         api.done("/v1/agent/service/register", {"Name": "herd", "ID": one, "Check": check})
     eventually("all pass", lambda: len(api.get("/v1/health/service/herd?passing").json()) == len(ids), 20)
     for how in 8 * ("fail", "pass"):

@@ -29,8 +29,8 @@ GATED = {
     "AllowPreflight": 8,  # in every JWT requirement
     "Providers.VerifyClaims.Word": 8,
 }
-#: The fields that a held node does write, because the releases skip unknown keys of `proxies.json`.
-IGNORED = {"Wanted.handovers"}
+#: The fields that a held node does write, because the releases skip unknown keys of these files.
+IGNORED = {"Wanted.handovers", "CheckSpec.enable_flap_damping"}
 #: The keys of a definition that are accepted only if they are empty, and are never stored.
 NEVER_STORED = (".ai",)
 #: The present paths of the modules with a format marker, by their paths before 0.5.0.

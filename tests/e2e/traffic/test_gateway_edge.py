@@ -40,7 +40,7 @@ CHANGES = {
 
 @pytest.fixture(scope="module")
 def agent(module_processes: Processes) -> Iterator[Agent]:
-    agent = module_processes.dev("site", ONE_THREAD, "-hcl=proxy { replace_forwarded_headers = true }")
+    agent = module_processes.dev("site", ONE_THREAD)
     routes = [
         {"Match": {"HTTP": {"PathExact": path}}, "Destination": {"RequestHeaders": change}}
         for path, change in CHANGES.items()

@@ -61,8 +61,6 @@ class EventfulMigration:
         self._remove_added_hosts()
         with self._step("retire"):
             for host in reversed(fleet.hosts.all):
-                # Each step has failed the checks once, which is flapping to an agent that runs them itself.
-                host.write("rostra.d/damping.json", {"disable_flap_damping": True})
                 operator.retire(host)
             wait_until("the migration has ended", lambda: operator.status()["Phase"] == "none")
             fleet.lock.holder()

@@ -8,6 +8,7 @@ import pytest
 
 from rostra.server.state.discovery.catalog import Register
 from tests.support.api.server import Api
+from tests.support.state.health_guard import GUARD_ON
 
 
 def report(api: Api, status: str, *numbers: int, **more: Any) -> None:
@@ -17,8 +18,10 @@ def report(api: Api, status: str, *numbers: int, **more: Any) -> None:
 
 
 @pytest.fixture
-def held(api: Api) -> Api:
+async def held(api: Api) -> Api:
     """n1 to n3 are out, and n4 is held."""
+    await api.agent.start_index.ensure_known(api.agent.servers)  # so that the agent lists the guard's event
+    api.servers.apply(GUARD_ON)
     for status in ("passing", "critical"):
         report(api, status, 1, 2, 3, 4)
     return api

@@ -6,7 +6,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from rostra.server.state.discovery.catalog import Register
+from rostra.server.state.discovery.health_guard import SetGuard
 from tests.support.state.log import Log
+
+GUARD_ON = SetGuard(percent=50)
 
 
 def instance(n: int, name: str = "web", service_id: str = "i") -> Register:

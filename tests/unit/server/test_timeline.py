@@ -20,7 +20,7 @@ from rostra.server.state.key_value.txn import transact
 from rostra.server.state.membership.cluster import RaiseLevel
 from rostra.server.timeline.archive import Archive, row_of
 from rostra.wire.feature_level import LEVEL
-from tests.support.state.health_guard import instance, outage, report
+from tests.support.state.health_guard import GUARD_ON, instance, outage, report
 from tests.support.state.log import FOUNDING, Log
 
 NOW_MS = 1_800_000_000_000
@@ -42,6 +42,7 @@ def derived(log: Log, command: object, *fields: str) -> list[tuple]:
 
 
 def test_hold_and_release_of_the_health_guard_are_recorded(log: Log) -> None:
+    log.do(GUARD_ON)
     outage(log, 4, 3)
     fields = ("kind", "action", "held_by")
     assert derived(log, report(3), *fields) == [

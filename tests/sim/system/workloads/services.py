@@ -105,10 +105,12 @@ def look_up_services(host: Host, services: list[Service], rng: random.Random) ->
 
 
 def flap(host: Host, rng: random.Random) -> None:
-    """Keep a service whose check often fails and recovers."""
+    """Keep a service whose check often fails and recovers, with flap damping and the health guard enabled."""
     client = Client(host)
+    check = {"TTL": "1m", "DisableFlapDamping": False}
     while True:
-        client.put("/v1/agent/service/register", {"Name": "flapping", "Check": {"TTL": "1m"}})
+        client.put("/v1/operator/guard", {"Percent": 50})
+        client.put("/v1/agent/service/register", {"Name": "flapping", "Check": check})
         for action in ("pass", "fail") * 10:
             sleep(rng.uniform(0.5, 5))
             client.put(f"/v1/agent/check/{action}/service:flapping")

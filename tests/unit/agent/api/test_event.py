@@ -123,13 +123,13 @@ async def test_index_of_the_newest_event_blocks_and_so_does_an_index_of_the_stat
     assert len((await waiting).json) == 4
 
 
-@pytest.mark.parametrize(("consul_api", "names"), [("1.8", ["before", "after"]), ("1.22", ["after"])])
-async def test_events_from_before_the_agent_started(api, serve, consul_api, names):
+@pytest.mark.parametrize("consul_api", ["1.8", "1.22"])
+async def test_events_from_before_the_agent_started_are_not_listed(api, serve, consul_api):
     await api.put("/v1/event/fire/before")
     restarted = await serve(config=Config(consul_api=consul_api), servers=api.servers)
     await restarted.put("/v1/event/fire/after")
     reply = await restarted.get("/v1/event/list")
-    assert [event["Name"] for event in reply.json] == names
+    assert [event["Name"] for event in reply.json] == ["after"]
     start_index = int(reply.headers["x-rostra-start-index"])
     assert [event["Name"] for event in reply.json if event["LTime"] > start_index] == ["after"]
 

@@ -15,6 +15,7 @@ import pytest
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.agent.checks import flaps
+from rostra.agent.config import Config
 from rostra.agent.definitions.definition import Scripts, ScriptsDisabled
 from rostra.agent.registration import check_runner
 from rostra.agent.registration.local import LocalAgent
@@ -550,8 +551,20 @@ async def flap(local: LocalAgent, check_id: str, times: int = 50) -> None:
             await local.set_ttl_status(check_id, status, f"{status} {n}")
 
 
+@pytest.mark.parametrize("of_agent", [None, False, True])
+@pytest.mark.parametrize("of_check", [None, False, True])
+async def test_flap_damping_applies_only_if_it_is_enabled_and_not_disabled(tmp_path: Path, of_agent, of_check) -> None:
+    is_damped = (of_agent, of_check) in ((False, None), (None, False), (False, False))
+    setting = Config().disable_flap_damping if of_agent is None else of_agent
+    async with agent(tmp_path) as local:
+        await local.register_check({"Name": "c", "TTL": "1h", "DisableFlapDamping": of_check})
+    async with agent(tmp_path, disable_flap_damping=setting) as local:
+        await flap(local, "c", 7)
+        assert statuses(local) == {"c": "critical" if is_damped else "passing"}
+
+
 async def test_flapping_check_and_alias_are_held_unless_disabled() -> None:
-    async with agent(check_update_interval_s=0.0) as local:
+    async with agent(check_update_interval_s=0.0, disable_flap_damping=False) as local:
         check = {"ID": "c", "Name": "c", "ServiceID": "web", "TTL": "1h", "DeregisterCriticalServiceAfter": "1m"}
         await local.register_service({"Name": "web"})
         await local.register_service({"Name": "side", "Check": {"CheckID": "alias", "AliasService": "web"}})
@@ -573,7 +586,7 @@ async def test_flapping_check_and_alias_are_held_unless_disabled() -> None:
 
 
 async def test_disabling_flap_damping_ends_hold() -> None:
-    async with agent() as local:
+    async with agent(disable_flap_damping=False) as local:
         await local.register_check({"Name": "c", "TTL": "1h"})
         await flap(local, "c")
         assert statuses(local) == {"c": "critical"}
@@ -584,7 +597,7 @@ async def test_disabling_flap_damping_ends_hold() -> None:
 
 
 async def test_enabling_flap_damping_leaves_a_passing_check_passing() -> None:
-    async with agent() as local:
+    async with agent(disable_flap_damping=False) as local:
         await local.register_check({"Name": "c", "TTL": "1h", "DisableFlapDamping": True})
         await flap(local, "c")
         await local.register_check({"Name": "c", "TTL": "1h"})
@@ -593,7 +606,7 @@ async def test_enabling_flap_damping_leaves_a_passing_check_passing() -> None:
 
 
 async def test_a_hold_ends_without_another_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with agent() as local:
+    async with agent(disable_flap_damping=False) as local:
         await local.register_check({"Name": "c", "TTL": "1h"})
         await flap(local, "c")
         await local.set_ttl_status("c", "critical")
@@ -607,7 +620,7 @@ async def test_a_hold_ends_without_another_result(monkeypatch: pytest.MonkeyPatc
 
 
 async def test_a_restart_ends_a_hold(tmp_path: Path) -> None:
-    async with agent(tmp_path) as local:
+    async with agent(tmp_path, disable_flap_damping=False) as local:
         await local.register_check({"Name": "c", "TTL": "1h"})
         await flap(local, "c", 10)
     async with agent(tmp_path) as local:

@@ -11,10 +11,11 @@ from rostra.agent.proxycfg.subsets import Subset
 from rostra.agent.views.tag_holds import query_selection, seen_by
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.discovery.health import ServiceInstances
-from rostra.server.state.discovery.health_guard_decision import DEFAULTS
+from rostra.server.state.discovery.health_guard_decision import GuardRow
 from rostra.server.state.membership.cluster import RaiseLevel
 from rostra.wire.feature_level import LEVEL
 from tests.support.api.server import Api
+from tests.support.state.health_guard import GUARD_ON
 from tests.support.state.log import FOUNDING, Log
 
 PRIMARY = ("Master", "primary", "prod")
@@ -69,6 +70,7 @@ async def found_by_tag(api: Api, tag: str, other: str) -> dict[str, list[str]]:
 
 @pytest.mark.parametrize("layout", [patroni, autobase])
 async def test_former_primary_is_never_returned_beside_the_new_one(api: Api, layout) -> None:
+    api.servers.apply(GUARD_ON)
     for node in range(1, 6):
         api.servers.apply(layout(node, REPLICA if node == 1 else PRIMARY, "critical"))
         api.servers.apply(layout(node, PRIMARY if node == 1 else REPLICA, "passing"))
@@ -87,6 +89,7 @@ async def test_former_primary_is_never_returned_beside_the_new_one(api: Api, lay
 
 
 async def test_instances_that_fail_together_are_held_for_their_tag(api: Api) -> None:
+    api.servers.apply(GUARD_ON)
     api.servers.apply(patroni(1, PRIMARY, "passing"))
     for status in ("passing", "critical"):
         for node in range(2, 6):
@@ -101,12 +104,63 @@ async def test_instances_that_fail_together_are_held_for_their_tag(api: Api) -> 
     assert found == dict.fromkeys(found, ["10.0.0.1"])  # noqa: RUF024
 
 
+def with_role(node: int, role: str, status: str) -> Register:
+    check = {"id": "pg", "status": status, "service_id": "pg"}
+    service = {"id": "pg", "name": "pg", "port": 5432, "tags": ("prod",), "meta": {"role": role}}
+    return Register(f"n{node}", f"10.0.0.{node}", node_meta={"role": role}, service=service, checks=(check,))
+
+
+def fail_over_by_metadata(api: Api, has_guard: bool) -> None:
+    """Four of five instances fail, the primary last. The fifth becomes the primary."""
+    if has_guard:
+        api.servers.apply(GUARD_ON)
+    for node in range(1, 6):
+        api.servers.apply(with_role(node, "primary" if node == 4 else "replica", "passing"))
+    for node in range(1, 5):
+        api.servers.apply(with_role(node, "primary" if node == 4 else "replica", "critical"))
+    api.servers.apply(with_role(5, "primary", "passing"))
+
+
+@pytest.mark.parametrize("has_guard", [False, True])
+async def test_filter_on_metadata_returns_only_the_new_primary(api: Api, has_guard: bool) -> None:
+    fail_over_by_metadata(api, has_guard)
+    expressions = (
+        "Service.Meta.role == primary",
+        '"/Service/Meta/role" == primary',
+        'Service["Meta"].role == primary',
+        "Node.Meta.role != replica",
+        "prod in Service.Tags and Service.Meta.role == primary",
+    )
+    queries = [f"filter={quote(one)}" for one in expressions]
+
+    for query in (*queries, "node-meta=role:primary", f"tag=prod&{queries[0]}", f"dc=*&{queries[0]}"):
+        found = (await api.get(f"/v1/health/service/pg?passing&{query}")).json
+        assert [row["Node"]["Node"] for row in found] == ["n5"], query
+    checks = (await api.get("/v1/health/checks/pg?node-meta=role:primary")).json
+    assert [one["Status"] for one in checks] == ["critical", "passing"]
+    rows = (await api.agent.results.fetch(ServiceInstances("pg"))).rows.values()
+    for expression in expressions:
+        assert [one.address for one in filter(None, map(Subset.of({"Filter": expression}), rows))] == ["10.0.0.5"]
+    assert len((await api.get("/v1/health/service/pg?passing")).json) == (2 if has_guard else 1)
+
+
+@pytest.mark.parametrize("field", ["ServiceMeta", "NodeMeta"])
+@pytest.mark.parametrize("has_guard", [False, True])
+async def test_prepared_query_on_metadata_returns_only_the_new_primary(api: Api, has_guard: bool, field: str) -> None:
+    fail_over_by_metadata(api, has_guard)
+    await api.call("POST", "/v1/query", {"Name": "q", "Service": {"Service": "pg", field: {"role": "primary"}}})
+
+    assert [row["Node"]["Node"] for row in (await api.get("/v1/query/q/execute")).json["Nodes"]] == ["n5"]
+    assert [one["Data"] for one in (await api.get("/v1/agent/dns/q.query.consul")).json["Answer"]] == ["10.0.0.5"]
+
+
 @pytest.mark.seeds(*range(20))
 def test_hold_applies_to_a_selection_only_if_its_instances_exceed_the_limit(seed: int) -> None:
     chance = random.Random(seed)
     log = Log()
     log.do(FOUNDING)
     log.do(RaiseLevel(LEVEL))
+    log.do(GUARD_ON)
     shares = {tag: chance.choice((0.2, 0.6, 1.0)) for tag in "abc"}
     tags_of = {
         node: tuple(tag for tag in "abc" if chance.random() < shares[tag]) for node in range(chance.randint(4, 16))
@@ -123,6 +177,6 @@ def test_hold_applies_to_a_selection_only_if_its_instances_exceed_the_limit(seed
             if node in selected:
                 selection = query_selection([*wanted, *(f"!{tag}" for tag in unwanted)])
                 is_shown = seen_by(selection, row)[2][0].status == "passing"
-                exceeds = len(selected & failed) > DEFAULTS.allows(len(selected))
+                exceeds = len(selected & failed) > GuardRow(percent=50).allows(len(selected))
                 is_due = exceeds and row[2][0].status == "passing"
                 assert is_shown == is_due if len(wanted) == 1 and not unwanted else is_shown <= is_due

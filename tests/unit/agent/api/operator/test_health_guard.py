@@ -78,3 +78,22 @@ async def test_marks_forged_by_an_agent_are_not_shown(api: Api) -> None:
         assert answer.status == 200
         assert "toString" not in answer.text
         assert "Guarded" not in answer.text
+
+
+async def test_guard_is_off_until_a_percentage_is_set(api: Api, capsys: Any) -> None:
+    async def run(verb: str, *words: str) -> str:
+        address = f"-http-addr={api.host}:{api.port}"
+        assert await asyncio.to_thread(main, ["operator", "guard", verb, address, *words]) == 0
+        return "".join(capsys.readouterr())
+
+    async def left_after_an_outage() -> int:
+        for status in ("passing", "critical"):
+            report(api, status, 1, 2, 3, 4, 5)
+        return len((await api.get(PASSING)).json)
+
+    assert await left_after_an_outage() == 0
+    assert "is off" in await run("status")
+    assert "is off" in await run("set-config", "-window=2m")
+    assert await left_after_an_outage() == 0
+    assert "is off" not in await run("set-config", "-percent=50")
+    assert await left_after_an_outage() == 2

@@ -1,4 +1,4 @@
-"""The blast-radius guard in the state, with the leader's clock given."""
+"""The health guard in the state, with the leader's clock given."""
 
 from __future__ import annotations
 
@@ -18,10 +18,16 @@ from rostra.server.state.membership.cluster import RaiseLevel
 from rostra.wire.errors import BadRequest
 from rostra.wire.feature_level import LEVEL
 from tests.support.entries import apply
-from tests.support.state.health_guard import do, instance, outage, report
+from tests.support.state.health_guard import GUARD_ON, do, instance, outage, report
 from tests.support.state.log import Log
 
 WEB = ServiceInstances("web")
+
+
+@pytest.fixture
+def log(log: Log) -> Log:
+    log.do(GUARD_ON)
+    return log
 
 
 def served(log: Log, query: Any = WEB) -> set[int]:
@@ -91,8 +97,36 @@ def test_nothing_is_held_at_the_first_feature_level(early_log: Log) -> None:
     outage(early_log, 12, 8)
     assert served(early_log) == {8, 9, 10, 11}
     assert early_log.store.tables.losses.rows == {}
-    do(early_log, [RaiseLevel(LEVEL), *map(report, range(8, 12))])
+    do(early_log, [RaiseLevel(3), *map(report, range(8, 12))])
     assert served(early_log) == {11}
+
+
+@pytest.mark.parametrize(
+    ("level", "chosen", "left"),
+    [
+        (11, (), 2),  # as servers of that level decide
+        (LEVEL, (), 0),
+        (LEVEL, (SetGuard(percent=100),), 0),
+        (LEVEL, (SetGuard(percent=30),), 2),
+        (LEVEL, (SetGuard(window_ms=30_000),), 2),
+    ],
+)
+def test_upgraded_cluster_has_the_guard_only_if_it_was_configured(
+    early_log: Log, level: int, chosen: tuple[SetGuard, ...], left: int
+) -> None:
+    do(early_log, [RaiseLevel(11), *chosen, RaiseLevel(level)])
+    outage(early_log, 5, 5)
+    assert len(served(early_log)) == left
+
+
+def test_hold_from_before_the_upgrade_expires(early_log: Log) -> None:
+    early_log.do(RaiseLevel(11))
+    outage(early_log, 5, 5)
+    early_log.do(RaiseLevel(LEVEL))
+    ages = Ages()
+    assert ages.due(early_log.store.tables, 0.0) is None
+    early_log.do(ages.due(early_log.store.tables, 10.0))
+    assert served(early_log) == set()
 
 
 @pytest.mark.parametrize("end", [ReleaseGuard("WEB"), ReleaseGuard(), AgeLosses(1 << 40)])
