@@ -1,7 +1,6 @@
 """Lists the files of a directory of configuration entries, and tells which of the skipped ones look like entries.
 
-Most such files were set aside on purpose, and only get a warning. An entry in a format that Rostra cannot read was
-meant to apply. It fails `intention lint`, and `-prune` does not delete the entry of that name.
+Such a file is an error, unless its name sets it aside: it is hidden, or has a suffix such as `.disabled`.
 """
 
 from __future__ import annotations
@@ -10,13 +9,15 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
 from rostra.cli.errors import Failed
-from rostra.mesh.entries import KINDS, EntryKey
+from rostra.mesh.entries import KINDS
 from rostra.runtime.parsing.hcl import SyntaxProblem, parse_hcl
 from rostra.runtime.parsing.inputs import InputError, decode_text
 
 NO_YAML = "YAML and Kubernetes resources are not supported: write the entry in HCL or JSON"
+_SKIPPED = "looks like an entry, but was skipped"
 _RENAME = "To be applied, its name must end in .hcl or .json, in lower case, and must not begin with a dot"
 _NO_TOML = "TOML is not supported: write the entry in HCL or JSON"
 _MOVE = "Move it out of the directory whose name begins with a dot"
@@ -28,33 +29,58 @@ _BACKUP_OR_DOCUMENT = re.compile(r"(?i)^readme|[~#]$|\.(sw[a-p]|bak|backup|old|o
 _KIND = re.compile(r"""(?i)\bkind["']?[ \t]*[:=][ \t]*["']?([a-z-]+)""")
 _TOP_LEVEL_KIND = re.compile(r"""(?im)^(?:- )?["']?kind["']?[ \t]*[:=][ \t]*["']?([a-z-]+)""")
 _FOREIGN_RESOURCE = re.compile(r"(?m)^apiVersion:(?!.*consul)")
-_OTHER_FORMATS = (".yaml", ".yml", ".toml")
-_SET_ASIDE = re.compile(r"(?i)\.(example|sample|disabled|template|tmpl|tpl|j2)\.")
-_NAME = r"""["']?name["']?[ \t]*[:=][ \t]*["']?([^\s"',}]+)"""
-_TOP_LEVEL_NAME = re.compile(f"(?im)^{_NAME}")
-_NESTED_NAME = re.compile(rf"(?<![\w./-]){_NAME}")
-#: A Kubernetes resource has its name in `metadata`, and intentions have theirs in `destination`.
-_NAMING_BLOCK = re.compile(r"(?m)^( *)(metadata|destination):(.*(?:\n(?:\1 .*| *#.*| *$))*)")
+#: The words that set a file aside, or mark it as a template. A number is a date or a version, as in `db.hcl.1`.
+_ASIDE_WORDS = (
+    "disabled?|off|inactive|ignored?|skip|unused|deprecated|retired|removed|deleted|archived?|draft|old|bak|backup|orig"
+    "|tmp|dpkg|rpmnew|rpmsave|example|sample|dist|template|tmpl|tpl|ctmpl|gotmpl|tftpl|j2|jinja2?|erb|in"
+)
+_SET_ASIDE = re.compile(rf"(?i)(\.|\.(hcl|json|ya?ml|toml)[_-])(({_ASIDE_WORDS})(?![a-z])|[0-9][0-9._-]*$)")
 
 
-def files_in(top: str) -> Iterator[tuple[str, str]]:
-    """Yield each file below `top` that is to be read, with "", and each skipped entry, with a remedy. Raises Failed."""
+class Listing(NamedTuple):
+    """The files to `read`, and a message for each other file that looks like an entry.
+
+    `gaps` describes the places where files may be missing, such as a volume that is not mounted.
+    """
+
+    read: list[str]
+    misnamed: dict[str, str]
+    set_aside: dict[str, str]
+    gaps: list[str]
+
+
+def list_directory(top: str) -> Listing:
+    """List the files below `top`. Raises Failed."""
 
     def fail(error: OSError) -> None:
         raise Failed(f"{error.filename}: {error.strerror}")  # else -prune would delete what is in there
 
+    found = Listing([], {}, {}, [])
     for directory, below, files in os.walk(top, onerror=fail, followlinks=True):
         read = {file for file in files if file.endswith(_SUFFIXES) and file[0] != "."}
         for file in sorted(files):
             name = os.path.join(directory, file)
             is_template_or_copy = os.path.splitext(file)[0] in read
             if file in read:
-                yield name, ""
+                found.read.append(name)
+            elif not os.path.exists(name) and not _is_set_aside(file):
+                found.gaps.append(f"the link {name} is broken")
             elif not is_template_or_copy and _looks_like_entry(name):
-                yield name, _remedy(name)
+                if _is_set_aside(file):
+                    found.set_aside[name] = f"{_SKIPPED}. {_remedy(name)}"
+                else:
+                    found.misnamed[name] = f"{_SKIPPED}. {_remedy(name)}. To set it aside, add .disabled to its name"
         for hidden in sorted(one for one in below if one[0] == "." and not _TOOL_DIRECTORY.fullmatch(one)):
-            yield from ((name, _MOVE) for name in _hidden_entries(os.path.join(directory, hidden)))
+            entries = _hidden_entries(os.path.join(directory, hidden))
+            found.set_aside.update(dict.fromkeys(entries, f"{_SKIPPED}. {_MOVE}"))
         below[:] = sorted(one for one in below if one[0] != ".")
+    if not found.read:
+        found.gaps.append(f"no file in {top} ends in .hcl or .json")
+    return found
+
+
+def _is_set_aside(file: str) -> bool:
+    return file[0] == "." or bool(_SET_ASIDE.search(file))
 
 
 def _remedy(name: str) -> str:
@@ -67,26 +93,6 @@ def is_yaml(name: str) -> bool:
     return name.lower().endswith((".yaml", ".yml"))
 
 
-def unreadable_entries(name: str, remedy: str) -> set[EntryKey]:
-    """Return the entries that a skipped file defines in a format that Rostra cannot read, with names in lower case.
-
-    The arguments are a result of `files_in`. The name "" stands for an entry whose name cannot be found.
-    """
-    file = os.path.basename(name)
-    if remedy == _MOVE or file[0] == "." or _SET_ASIDE.search(file) or not file.lower().endswith(_OTHER_FORMATS):
-        return set()
-    text = _text_of(name).replace("\r", "")
-    with suppress(SyntaxProblem):  # JSON is also YAML
-        fields = {key.lower(): value for key, value in parse_hcl(text, file).value.items()}
-        text = f"kind: {fields.get('kind', '')}\nname: {fields.get('name', '')}"
-    return {
-        (kind, entry_name.lower())
-        for document in _documents(text)
-        for kind in _entry_kinds(_TOP_LEVEL_KIND.findall(document))
-        for entry_name in _names_in(document) or [""]
-    }
-
-
 def _documents(text: str) -> Iterator[str]:
     """Yield the documents of a YAML file, and the items of those that are lists."""
     for document in re.split(r"(?m)^---.*", text):
@@ -94,11 +100,6 @@ def _documents(text: str) -> Iterator[str]:
             yield "" if _FOREIGN_RESOURCE.search(document) else document
         else:
             yield from (item.replace("\n  ", "\n") for item in re.split(r"(?m)^- ", document))
-
-
-def _names_in(document: str) -> list[str]:
-    blocks = {key: _NESTED_NAME.findall(block) for _, key, block in _NAMING_BLOCK.findall(document)}
-    return _TOP_LEVEL_NAME.findall(document) or blocks.get("destination") or blocks.get("metadata", [])
 
 
 def _hidden_entries(top: str) -> Iterator[str]:

@@ -3,37 +3,20 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from rostra.cli.api import Client, path
-from rostra.cli.command import Call, Flag
-from rostra.cli.entry_directories import NO_YAML, files_in, is_yaml, unreadable_entries
+from rostra.cli.command import Call
+from rostra.cli.entry_directories import NO_YAML, Listing, is_yaml, list_directory
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import joined, warn
 from rostra.mesh.entries import EntryKey, decode, key_of, title
 from rostra.mesh.fields import ERRORS_MAX, Cursor, Decoder, Json, Path, dotted, folded
-from rostra.mesh.graph import contradictions_among
 from rostra.mesh.kinds.intentions import SOURCE
 from rostra.runtime.parsing.hcl import Document, SyntaxProblem, parse_hcl
 from rostra.runtime.parsing.inputs import InputError, read_text
 
-#: The `Meta` key that names an entry's owner, for `apply -prune`.
-OWNER = "rostra-owner"
-OWNERSHIP = (
-    Flag(
-        "owner",
-        "Owner name to mark these entries with. Default: the directory's name, if one directory is given."
-        " Without an owner, an entry keeps its owner, and a change to it gives a warning.",
-    ),
-    Flag("prune", "Delete this owner's entries that are no longer in the files.", "switch"),
-    Flag(
-        "force",
-        "Take over entries of another owner. With -prune, delete even if the directory is empty or an entry is"
-        " defined in a format that Rostra cannot read.",
-        "switch",
-    ),
-)
 _FILE_CHARS_MAX = 1 << 20
 
 
@@ -61,35 +44,28 @@ class Written(NamedTuple):
         return place
 
 
-class Skipped(NamedTuple):
-    """A file that looks like an entry and is not read. `defines` is empty unless its format is unreadable."""
-
-    message: str
-    defines: set[EntryKey]
-
-
 class Files(NamedTuple):
     """The result of reading configuration entries from files.
 
-    `written` has the valid entries. `faults` has a (location, message) pair for each error. `skipped` has
-    the other files of the directories that look like entries.
+    `written` has the valid entries. `faults` has a (location, message) pair for each error in a file. `skipped` has
+    such a pair for each file that was meant to be an entry, and has another name. `gaps` describes the places where
+    files may be missing.
     """
 
     written: dict[EntryKey, Written]
     faults: list[tuple[str, str]]
-    skipped: dict[str, Skipped]
+    skipped: list[tuple[str, str]]
+    gaps: list[str]
 
     @property
     def entries(self) -> dict[EntryKey, Json]:
         """Return the entries by key. Raises Failed with all errors, if there are any."""
-        if self.faults:
-            raise Failed(joined(f"{where}: {what}" for where, what in self.faults))
+        if errors := self.skipped + self.faults:
+            raise Failed(joined(f"{where}: {what}" for where, what in errors))
         return {key: one.entry for key, one in self.written.items()}
 
 
-def read_files(
-    names: Sequence[str], stored: Callable[[Json], Json | None] = lambda _: None, *, warns_of_unreadable: bool = True
-) -> Files:
+def read_files(names: Sequence[str], stored: Callable[[Json], Json | None] = lambda _: None) -> Files:
     """Read one HCL or JSON entry from each file. Directories are searched recursively, and `-` is stdin.
 
     `stored` returns the entry that one would replace. It is asked only about entries that are refused if they are new.
@@ -98,12 +74,10 @@ def read_files(
 
     if not names:
         raise UsageError("give the files that hold the entries, or their directory")
-    read, skipped = _files(names)
-    found = Files({}, [], skipped)
-    for name, skipped_file in skipped.items():
-        if warns_of_unreadable or not skipped_file.defines:
-            warn(f"{name} {skipped_file.message}")
-    for name in read:
+    listing = _listing(names)
+    found = Files({}, [], [*listing.misnamed.items()], listing.gaps)
+    warn(*(f"{name} {message}" for name, message in listing.set_aside.items()))
+    for name in listing.read:
         try:
             document = parse_hcl(read_text(name, _FILE_CHARS_MAX), name)
         except InputError as e:
@@ -167,81 +141,21 @@ def read_snapshot(name: str) -> dict[EntryKey, Json]:
         raise Failed(f"{name}: {getattr(e, 'strerror', None) or e}") from None
 
 
-def owner_of(entry: Json) -> str:
-    return str(entry.get("Meta", {}).get(OWNER, ""))
-
-
-def applied(call: Call, wanted: dict[EntryKey, Json], present: dict[EntryKey, Json]) -> dict[EntryKey, Json]:
-    """Return the configuration entries that would exist after `config apply`.
-
-    `wanted` has the entries from the files, and `present` has those in the cluster. The flags -owner, -prune and -force
-    are taken into account.
-    """
-    is_directory = len(call.args) == 1 and os.path.isdir(call.args[0])
-    owner = call["owner"] or (os.path.basename(os.path.abspath(call.args[0])) if is_directory else "")
-    if call["prune"] and not owner:
-        raise UsageError("-prune needs an owner whose entries it may delete: give -owner, or a single directory")
-    if not call["force"]:
-        if not wanted:
-            if call["prune"] and owner in map(owner_of, present.values()):
-                raise Failed(f"{no_entries(call)}; to delete all of this owner's entries, use -prune -force")
-            warn(no_entries(call))
-        for entry in (present[key] for key in wanted if owner and key in present):
-            if owner_of(entry) not in ("", owner):
-                raise Failed(
-                    f'{title(entry)} belongs to "{owner_of(entry)}": give that as -owner, or take it over with -force'
-                )
-    after = {key: entry for key, entry in present.items() if not call["prune"] or owner_of(entry) != owner}
-    for key, entry in wanted.items():
-        entry_owner = owner or owner_of(present.get(key, {}))
-        after[key] = (
-            entry | {"Meta": dict(sorted((entry.get("Meta", {}) | {OWNER: entry_owner}).items()))}
-            if entry_owner
-            else entry
-        )
-        if entry_owner != owner and after[key] != present[key]:
-            warn(
-                f'{title(entry)} belongs to "{entry_owner}", whose next apply may undo this change:'
-                " if that is you, give it as -owner"
-            )
-    return after
-
-
 def no_entries(call: Call) -> str:
     return f"{', '.join(call.args)}: no file ends in .hcl or .json"
 
 
-def spare_skipped(skipped: Mapping[str, Skipped], present: dict[EntryKey, Json], after: dict[EntryKey, Json]) -> str:
-    """Put the pruned entries that skipped files define back into `after`. Return a message about them, or ""."""
-    pruned = {key: entry for key, entry in present.items() if key not in after}
-    files = {
-        (kind, name): file
-        for file, one in skipped.items()
-        for kind, name in pruned
-        if one.defines & {(kind, name.lower()), (kind, "")}
-    }
-    after |= {key: pruned[key] for key in files}
-    if not files:
-        return ""
-    spared = ", ".join(f"{'/'.join(key)} ({file})" for key, file in sorted(files.items()))
-    message = f"-prune does not delete what a file in an unreadable format defines: {spared}"
-    if len(files) < len(pruned) and contradictions_among(after):  # the servers would refuse the other changes too
-        after |= pruned
-        message += ". It deletes no other entry either, because these need some of them"
-    return f"{message}. Convert or remove the file, or add -force"
-
-
-def _files(names: Sequence[str]) -> tuple[list[str], dict[str, Skipped]]:
-    """Return the files to read, and the skipped files that look like entries."""
-    listed = [one for name in names for one in (files_in(name) if os.path.isdir(name) else [(name, "")])]
-    read = dict.fromkeys(name for name, remedy in listed if not remedy)
+def _listing(names: Sequence[str]) -> Listing:
+    """List these files and directories together. A file that is given by name is read, whatever its name."""
+    parts = [list_directory(name) if os.path.isdir(name) else Listing([name], {}, {}, []) for name in names]
+    read = list(dict.fromkeys(name for part in parts for name in part.read))
     paths = set(map(os.path.abspath, read))
-    skipped = {
-        name: Skipped(f"looks like an entry, but was skipped. {remedy}", unreadable_entries(name, remedy))
-        for name, remedy in listed
-        if os.path.abspath(name) not in paths
-    }
-    return list(read), skipped
+
+    def unread(groups: Iterable[dict[str, str]]) -> dict[str, str]:
+        return {name: text for group in groups for name, text in group.items() if os.path.abspath(name) not in paths}
+
+    gaps = [gap for part in parts for gap in part.gaps]
+    return Listing(read, unread(part.misnamed for part in parts), unread(part.set_aside for part in parts), gaps)
 
 
 def _below(value: Any, step: str | int) -> tuple[Any, Any]:

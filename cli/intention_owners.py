@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from rostra.acl.intention import qualified
+from rostra.acl.intention import ANY, Origin, qualified
 from rostra.cli.api import ApiError, Client, path
-from rostra.cli.entry_files import OWNER
+from rostra.cli.entry_denies import OWNER, Entries, Setting, has_protections
 from rostra.cli.output import warn
 from rostra.mesh.entries import INTENTIONS
 from rostra.mesh.fields import Json
@@ -31,6 +31,20 @@ def owners(client: Client, intentions: Iterable[Row]) -> list[str]:
     entries = _listed(client, "config", INTENTIONS)
     of_destination = {entry["Name"].lower(): (entry.get("Meta") or {}).get(OWNER, "") for entry in entries}
     return [marked_owner(one) or of_destination.get(one["DestinationName"].lower(), "") for one in intentions]
+
+
+def setting_of(client: Client, owner: str, entries: Entries) -> Setting:
+    """Ask the cluster for what `config apply` needs to judge the denies among its `entries`."""
+    if not has_protections(entries):
+        return Setting()
+    default = client.request("GET", path("config", INTENTIONS, ANY)).headers.get("X-Rostra-Default-Intention")
+    datacenters = client.find(path("catalog", "datacenters")) or []
+    marked = {
+        (one["SourceName"], one["DestinationName"].lower())
+        for one in _listed(client, "connect", "intentions")
+        if owner and marked_owner(one) == owner and not one.get("SourcePeer")
+    }
+    return Setting(default != "deny", {name: Origin(name) for name in datacenters[1:]}, marked)
 
 
 def warn_of_owner(client: Client, intention: Row) -> None:

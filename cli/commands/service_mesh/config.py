@@ -5,20 +5,19 @@ from __future__ import annotations
 import difflib
 import hashlib
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
-from rostra.acl.intention import qualified
 from rostra.cli.api import HttpReply, Query, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared import versions
-from rostra.cli.entry_files import OWNERSHIP, applied, in_cluster, no_entries, read_cluster, read_files, spare_skipped
+from rostra.cli.entry_changes import OWNERSHIP, applied, owner_for
+from rostra.cli.entry_files import in_cluster, no_entries, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.intention_owners import warn_of_marked_sources
+from rostra.cli.intention_owners import setting_of, warn_of_marked_sources
 from rostra.cli.output import as_json, columns, diff_line, joined, say, warn
 from rostra.mesh.entries import INTENTIONS, KINDS, EntryKey, kind_named, schema, show, title
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions_among
-from rostra.mesh.kinds.intentions import intentions_of
 from rostra.mesh.lint import entry_warnings
 from rostra.wire.errors import BadRequest
 
@@ -70,8 +69,6 @@ def _validate(call: Call) -> None:
     files = read_files(call.args)
     entries = files.entries
     if not entries:
-        if any(one.defines for one in files.skipped.values()):
-            raise Failed(no_entries(call))
         warn(no_entries(call))
     for written in files.written.values():
         for warning in entry_warnings(written.entry, entries.get):
@@ -82,18 +79,20 @@ def _validate(call: Call) -> None:
 
 
 def _diff(call: Call) -> int:
-    changes, spared = _changes(call)
-    if spared:
-        raise Failed(spared)
-    return DIFFERS if changes["CAS"] else 0
+    changes, left_undone = _changes(call)
+    warn(*left_undone)
+    return DIFFERS if changes["CAS"] or left_undone else 0
 
 
 def _apply(call: Call) -> None:
-    changes, spared = _changes(call)
-    if changes["CAS"]:
-        apply_changes(call, changes)
-    if spared:
-        raise Failed(spared)
+    changes, left_undone = _changes(call)
+    try:
+        if changes["CAS"]:
+            apply_changes(call, changes)
+    except Failed as error:  # an entry that was not pruned may be the cause
+        raise Failed(joined([error.message, *left_undone])) from None
+    if left_undone:
+        raise Failed(joined(left_undone))
 
 
 def apply_changes(call: Call, changes: Json, *, failure: str = "Error applying the entries") -> None:
@@ -115,55 +114,47 @@ def _send(call: Call, method: str, where: str, body: Json | None, query: Query |
     return answer
 
 
-def _changes(call: Call) -> tuple[Json, str]:
+def _changes(call: Call) -> tuple[Json, list[str]]:
     """Print the diff between the files and the cluster.
 
-    Return the request body that applies it, and a message if `-prune` cannot delete all that it should.
+    Return the request body that applies it, and a message for each change that it leaves out.
     """
     files = read_files(call.args, in_cluster(call))
-    wanted = files.entries
+    kinds = {kind for kind, _ in files.entries}
     with failing("Error reading the entries of the cluster"):
-        present, indexes = read_cluster(call.client, KINDS if call["prune"] else {kind for kind, _ in wanted})
-    after = applied(call, wanted, present)
-    spared = "" if call["force"] else spare_skipped(files.skipped, present, after)
+        present, indexes = read_cluster(call.client, KINDS if call["prune"] else kinds)
+        setting = setting_of(call.client, owner_for(call), present)
+    outcome = applied(call, files, present, setting)
+    after = outcome.entries
     diffs: list[Json] = []
     changes: Json = {"Write": [], "Delete": [], "CAS": {}}
-    for key in sorted(present.keys() | after.keys()):
+    for key in sorted({*present, *after, *outcome.kept}):
         old = entry_lines(present, key)
         new = entry_lines(after, key)
+        name = "/".join(key)
         if old != new:
-            name = "/".join(key)
-            ends = (name if old else "(new)", name if new else "(deleted)")
-            if old and new:
-                action = "update"
-            elif new:
-                action = "create"
-            else:
-                action = "delete"
-            lines = list(difflib.unified_diff(old, new, *ends, lineterm=""))
-            diffs.append({"Kind": key[0], "Name": key[1], "Action": action, "Diff": lines})
             changes["Write" if new else "Delete"].append(after.get(key, name))
             changes["CAS"][name] = indexes.get(key, 0)
+        if old != new or key in outcome.kept:
+            ends = (name if old else "(new)", name if new else "(deleted)")
+            lines = list(difflib.unified_diff(old, new, *ends, lineterm=""))
+            diffs.append({"Kind": key[0], "Name": key[1], "Action": _action(old, new), "Diff": lines})
+            if key[0] == INTENTIONS:
+                diffs[-1] |= {"Entry": show(after[key]) if new else None, "Kept": outcome.kept.get(key, [])}
     if not call.print_if_json(diffs):
         say(*([diff_line(line) for diff in diffs for line in diff["Diff"]] or ["No changes"]))
-    for key in sorted(key for key in present if key[0] == INTENTIONS):
-        warn(*_ended_denies(present[key], after.get(key)))
     changed = [(diff["Kind"], diff["Name"]) for diff in diffs if diff["Kind"] == INTENTIONS]
     with failing("Error reading the owners of intentions"):
         warn_of_marked_sources(call.client, {key[1]: after.get(key) for key in changed})
-    return changes, spared
+    return changes, outcome.left_undone
 
 
-def _ended_denies(old: Json, new: Json | None) -> Iterator[str]:
-    """Name each deny or L7 intention that the new entry removes, or replaces by anything but a deny."""
-    successors = {(one.peer, one.source): one for one in (intentions_of(new) if new else ())}
-    for one in intentions_of(old):
-        successor = successors.get((one.peer, one.source))
-        denies_all = successor and successor.action != "allow" and not successor.has_http_rules
-        if one.action != "allow" and successor != one and not denies_all:
-            verb = "replaces" if successor else "removes"
-            what = "the L7 rules of" if one.has_http_rules else "the deny"
-            yield f"this {verb} {what} {qualified(one.peer, one.source)} => {one.destination}"
+def _action(old: list[str], new: list[str]) -> str:
+    if old == new:
+        return "keep"
+    if not old:
+        return "create"
+    return "update" if new else "delete"
 
 
 def entry_lines(entries: dict[EntryKey, Json], key: EntryKey) -> list[str]:
@@ -256,7 +247,7 @@ COMMANDS = {
         (*OWNERSHIP, FORMAT),
         "server",
         text="It does not check references between entries, so apply may still refuse the changes."
-        " Exit status: 0 if there are no changes, 2 if there are changes, 1 on an error.",
+        " Exit status: 0 if the cluster matches the files, 2 if it does not, 1 on an error.",
         max_args=None,
         example="rostra config diff mesh/",
     ),
@@ -266,9 +257,11 @@ COMMANDS = {
         _apply,
         OWNERSHIP,
         "server",
-        text="Prints the changes, then applies all of them or none. The order of the files does not matter.",
+        text="Prints the changes, then applies all of them or none. The order of the files does not matter."
+        " It keeps the denies of other writers. If it keeps one, or -prune cannot delete an entry, it applies the other"
+        " changes and exits with 1.",
         max_args=None,
-        example="rostra config apply -prune mesh/",
+        example="rostra config apply -owner=shop -prune mesh/",
     ),
     "schema": Command(
         "config schema [KIND]",

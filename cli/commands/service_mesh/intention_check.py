@@ -12,9 +12,10 @@ from rostra.cli import findings
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared import host_denies
+from rostra.cli.entry_changes import OWNERSHIP, applied, owner_for
+from rostra.cli.entry_denies import Entries, Setting
 from rostra.cli.entry_files import (
-    OWNERSHIP,
-    applied,
+    Files,
     decoded,
     in_cluster,
     no_entries,
@@ -24,6 +25,7 @@ from rostra.cli.entry_files import (
 )
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import Finding, report
+from rostra.cli.intention_owners import setting_of
 from rostra.cli.jwt_check import Judgement, judge
 from rostra.cli.outage import without_servers
 from rostra.cli.output import note, paint, say, warn
@@ -152,8 +154,9 @@ def default_allows(client: Client) -> bool:
 
 
 def _lint(call: Call) -> int:
-    files = read_files(call.args, warns_of_unreadable=False)
+    files = read_files(call.args)
     found = [Finding("invalid", what, where, "error") for where, what in files.faults]
+    found += [Finding("skipped-file", what, where, "error") for where, what in files.skipped]
     if not found and not files.written:
         warn(no_entries(call))
     if not found:  # an invalid entry is left out, which would cause false findings in others
@@ -161,7 +164,6 @@ def _lint(call: Call) -> int:
         default_allow = call["default"] == "allow" if call["default"] else None
         for entry, remark in remarks_among(files.entries, default_allow):
             found.append(Finding(remark.rule, str(remark), files.written[key_of(entry)].where(remark.path)))
-    found += [Finding("skipped-file", one.message, name, "error") for name, one in files.skipped.items() if one.defines]
     return report(found, call["format"], "rostra intention lint", f"No findings in {len(files.written)} entries")
 
 
@@ -169,7 +171,6 @@ def _plan(call: Call) -> int:
     if call["against"] and call["snapshot"]:
         raise UsageError("give -against or -snapshot, not both")
     files = read_files(call.args) if call["against"] or call["snapshot"] else read_files(call.args, in_cluster(call))
-    call = Call({**call.flags, "force": True}, call.args)  # a plan writes nothing, so skip the ownership checks
     wanted = files.entries
     default_allow = call["default"] == "allow"
     denies: dict[tuple[str, str], str] = {}
@@ -179,14 +180,15 @@ def _plan(call: Call) -> int:
         after = wanted
     elif call["snapshot"]:
         before = read_snapshot(call["snapshot"])
-        after = applied(call, wanted, before)
+        after = _applied(call, files, before, Setting(default_allow))
     else:
         with failing("Error reading the entries of the cluster"):
             before, _ = read_cluster(call.client, (INTENTIONS, "service-defaults", GLOBAL[0]))
             default_allow = default_allow if call["default"] else default_allows(call.client)
             denies = _local_denies(call.client.get(path("connect", "intentions")))
             origins = federated_origins(call.client)
-        after = applied(call, wanted, before)
+            setting = setting_of(call.client, owner_for(call), before)
+        after = _applied(call, files, before, setting)
     for deny in sorted(set(denies.values())):
         warn(f"the local deny {deny} wins over these files in this datacenter, but not in others")
     found = []
@@ -198,6 +200,12 @@ def _plan(call: Call) -> int:
     if any(one.more["Requests"] for one in found):
         warn(ONLY_TCP)
     return report(found, call["format"], "rostra intention plan", "Nothing is newly allowed or denied")
+
+
+def _applied(call: Call, files: Files, before: Entries, setting: Setting) -> Entries:
+    outcome = applied(call, files, before, setting, as_any_owner=True)  # a checkout may have another name
+    warn(*outcome.left_undone)
+    return outcome.entries
 
 
 COMMANDS = {

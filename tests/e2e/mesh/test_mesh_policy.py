@@ -203,9 +203,14 @@ def test_apply_shows_writes_warns_and_prunes_only_its_own(agent: Agent, tmp_path
     assert f'belongs to "{tmp_path.name}"' in agent.rostra("config", "apply", "-owner=other", directory).err
 
     (tmp_path / "service-resolver.json").unlink()
-    assert 'does not have a subset named "new"' in agent.rostra("config", "apply", "-prune", directory).err
+    assert (
+        'does not have a subset named "new"'
+        in agent.rostra("config", "apply", f"-owner={tmp_path.name}", "-prune", directory).err
+    )
     (tmp_path / "service-splitter.json").unlink()
-    assert agent.said("config", "apply", "-prune", directory).endswith("Applied: 0 written, 2 deleted\n")
+    assert agent.said("config", "apply", f"-owner={tmp_path.name}", "-prune", directory).endswith(
+        "Applied: 0 written, 2 deleted\n"
+    )
     assert agent.said("config", "list") == "service-defaults/api\nservice-defaults/theirs\nservice-intentions/api\n"
 
 

@@ -1,4 +1,4 @@
-"""The denies that `recover compare` and `config apply` name before they end."""
+"""The denies that `recover compare` names before they end."""
 
 import json
 from functools import partial
@@ -8,7 +8,6 @@ import pytest
 
 from rostra.agent.views.inbound_rules import inbound_rules
 from rostra.cli.commands.cluster.recover_compare import _rows, compare
-from rostra.cli.commands.service_mesh.config import _ended_denies
 from rostra.cli.errors import Failed
 from rostra.server.state.membership.cluster import BindNode
 from rostra.server.state.mesh.intention import SetIntention
@@ -65,18 +64,3 @@ def test_whatever_was_not_compared_is_named(losses):
         assert sorted(one["Nodes"] for one in losses([], None, **fields)["Unknown"]) == [["c1"], ["c2"]]
     with pytest.raises(Failed, match="is not a client's report"):
         losses([], {"Intentions": 1})
-
-
-def test_config_apply_names_the_denies_that_it_ends():
-    def entry(**sources):
-        return {"Name": "db", "Sources": [{"Name": name} | fields for name, fields in sources.items()]}
-
-    deny = {"Action": "deny"}
-    allow = {"Action": "allow"}
-    l7 = {"Permissions": NO_ADMIN}
-    old = entry(a=deny, b=deny, c=l7, d=l7, e=l7, f=allow)
-    assert list(_ended_denies(old, entry(a=allow, c=allow, d=deny, e=l7))) == [
-        "this replaces the deny a => db",
-        "this removes the deny b => db",
-        "this replaces the L7 rules of c => db",
-    ]

@@ -70,23 +70,27 @@ def test_list_prints_the_entries_as_json_on_request(rostra_cli: Any, agent: Any)
 KUBERNETES = "apiVersion: consul.hashicorp.com/v1alpha1\nkind: ServiceIntentions\nmetadata:\n  name: db\n"
 HCL = 'Kind = "service-defaults"\nName = "db"\n'
 YAML = "Kind: service-defaults\nName: db\n"
-UNREADABLE = [
+MISNAMED = [
     ("allow.yaml", KUBERNETES, "Kubernetes resources are not supported"),
     ("db.yml", YAML, "YAML"),
     ("db.toml", HCL, "TOML is not supported"),
+    ("db.HCL", HCL, "in lower case"),
+    *((name, HCL, "must end in .hcl or .json") for name in ("db.hlc", "db.hcl.txt", "db-old.hlc", "db.ini")),
+    ("db", '{"kind":"service-defaults"}', "must end in .hcl or .json"),
+    ("db", 'Name = "db" Kind = "service-defaults"', "must end in .hcl or .json"),
+    ("db", YAML, "must end in .hcl or .json"),
 ]
 SET_ASIDE = [
-    *((f"db.hcl.{suffix}", HCL, "must end in .hcl or .json") for suffix in ("example", "disabled", "j2")),
+    *(
+        (f"db.hcl{suffix}", HCL, "must end in .hcl or .json")
+        for suffix in (".example", ".disabled", ".j2", ".OFF", "-old", "_disabled", ".2027-01-03", ".dpkg-old")
+    ),
+    ("db.disabled", HCL, "must end in .hcl or .json"),
     ("db.yaml.disabled", YAML, "must end in .hcl or .json"),
     ("db.example.yaml", YAML, "YAML"),
     (".db.yaml", YAML, "YAML"),
     (".archive/db.yaml", YAML, "directory"),
-    ("db.HCL", HCL, "in lower case"),
-    ("db.hcl.txt", HCL, "must end in .hcl or .json"),
     ("db.json.j2", '{"Name": {{ name }}, "Kind": "service-defaults"}', "must end in .hcl or .json"),
-    ("db", '{"kind":"service-defaults"}', "must end in .hcl or .json"),
-    ("db", 'Name = "db" Kind = "service-defaults"', "must end in .hcl or .json"),
-    ("db", YAML, "must end in .hcl or .json"),
     (".db.hcl", HCL, "must not begin with a dot"),
     (".d/db.hcl", HCL, "directory"),
     ("a/.d/b/db.hcl", HCL, "directory"),
@@ -124,19 +128,20 @@ def owned_entry(agent):
     agent.on("PUT", "/v1/config/apply", {"Applied": True, "Warnings": []})
 
 
-@pytest.mark.parametrize(("name", "text", "remedy"), UNREADABLE + SET_ASIDE)
-def test_skipped_file_that_looks_like_an_entry_is_named(rostra_cli, tmp_path, name, text, remedy):
+@pytest.mark.parametrize(("name", "text", "remedy"), MISNAMED)
+def test_misnamed_entry_is_an_error(rostra_cli, agent, owned_entry, tmp_path, name, text, remedy):
     put(tmp_path, {name: text})
-    assert rostra_cli("config", "validate", str(tmp_path)).status == ((name, text, remedy) in UNREADABLE)
-    beside_an_entry = rostra_cli("config", "validate", files(tmp_path, all_http()))
-    assert beside_an_entry.status == 0
-    (warning,) = beside_an_entry.err.splitlines()
-    assert str(tmp_path / name) in warning
-    assert remedy in warning
+    directory = files(tmp_path, all_http())
+    for command in ("config validate", "config diff", "config apply", "config apply -owner=p -prune", "intention plan"):
+        done = rostra_cli(*command.split(), directory)
+        assert done.status == 1
+        assert done.err.startswith(f"{tmp_path / name}: looks like an entry")
+        assert remedy in done.err
+    assert not agent.asked
 
 
-@pytest.mark.parametrize(("name", "text", "remedy"), UNREADABLE)
-def test_entry_in_an_unreadable_format_is_a_lint_finding(rostra_cli, tmp_path, name, text, remedy):
+@pytest.mark.parametrize(("name", "text", "remedy"), MISNAMED)
+def test_misnamed_entry_is_a_lint_finding(rostra_cli, tmp_path, name, text, remedy):
     put(tmp_path, {name: text})
     done = rostra_cli("intention", "lint", "-format=json", files(tmp_path, all_http()))
     assert done.status == 1
@@ -150,62 +155,25 @@ def test_entry_in_an_unreadable_format_is_a_lint_finding(rostra_cli, tmp_path, n
 def test_file_that_is_set_aside_only_gets_a_warning(rostra_cli, agent, owned_entry, tmp_path, name, text, remedy):
     put(tmp_path, {name: text})
     directory = files(tmp_path, all_http())
-    for command in (("intention", "lint"), ("config", "apply", "-owner=p", "-prune")):
+    for command in (("intention", "lint"), ("config", "validate"), ("config", "apply", "-owner=p", "-prune")):
         done = rostra_cli(*command, directory)
         assert done.status == 0
         assert remedy in done.err
     assert agent.asked[-1].json()["Delete"] == ["service-defaults/db"]
 
 
-RESOURCE = "apiVersion: consul.hashicorp.com/v1alpha1\nkind: ServiceDefaults\nmetadata:\n"
+def test_broken_link_stops_only_deletions(rostra_cli, agent, owned_entry, tmp_path):
+    (tmp_path / "shared").symlink_to("../not-mounted")
+    command = ("config", "apply", "-owner=p", files(tmp_path, all_http()))
+    assert rostra_cli(*command).status == 0
 
+    done = rostra_cli(*command, "-prune")
 
-@pytest.mark.parametrize(
-    ("text", "defines_it"),
-    [
-        (YAML, True),
-        (YAML.replace("\n", "\r\n"), True),
-        ('{"Kind": "service-defaults", "Name": "db"}', True),
-        ("- Kind: mesh\n- Kind: service-defaults\n  Name: 'db' # the database\n", True),
-        (f"{KUBERNETES}---\n{RESOURCE}  labels:\n    app: x\n\n  name: db\n", True),
-        (RESOURCE[:-1] + " {name: db}\n", True),
-        ("kind: ServiceDefaults\n", True),
-        (KUBERNETES, False),
-        ("Kind: service-defaults\nName: web\nUpstreamConfig:\n  Overrides:\n  - Name: db\n", False),
-        (f"{RESOURCE}  name: web\n  labels:\n    app.kubernetes.io/name: db\nspec:\n  name: db\n", False),
-        (RESOURCE + "  name: {{ .Values.name }}\n", False),
-    ],
-)
-def test_prune_keeps_only_an_entry_that_yaml_defines(rostra_cli, agent, owned_entry, tmp_path, text, defines_it):
-    put(tmp_path, {"other.yaml": text})
-    command = ("config", "apply", "-owner=p", "-prune", files(tmp_path, intentions("db", web="deny")))
-    done = rostra_cli(*command)
-    assert done.status == defines_it
-    assert ("unreadable format defines: service-defaults/db" in done.err) == defines_it
-    assert agent.asked[-1].json()["Delete"] == ([] if defines_it else ["service-defaults/db"])
-    assert agent.asked[-1].json()["Write"][0]["Sources"][0]["Action"] == "deny"
-    assert rostra_cli(*command, "-force").status == 0
-    assert agent.asked[-1].json()["Delete"] == ["service-defaults/db"]
-
-
-@pytest.mark.parametrize(("kind", "deleted"), [("resolver", ["service-defaults/db"]), ("router", [])])
-def test_prune_deletes_other_entries_unless_a_kept_one_needs_them(
-    rostra_cli, agent, owned_entry, tmp_path, kind, deleted
-):
-    owned = {"Meta": {"rostra-owner": "p"}, "ModifyIndex": 7}
-    agent.on("GET", "/v1/config/service-defaults", [entry("service-defaults", "db", Protocol="http") | owned])
-    agent.on("GET", f"/v1/config/service-{kind}", [entry(f"service-{kind}", "db") | owned])
-    put(tmp_path, {"db.yaml": f"Kind: service-{kind}\nName: db\n"})
-    done = rostra_cli("config", "apply", "-owner=p", "-prune", files(tmp_path, intentions("db", web="deny")))
     assert done.status == 1
-    assert agent.asked[-1].json()["Delete"] == deleted
-
-
-@pytest.mark.parametrize("flags", [["-owner=p"], ["-owner=other", "-prune"]])
-def test_skipped_entry_does_not_stop_an_apply_that_deletes_nothing(rostra_cli, agent, owned_entry, tmp_path, flags):
-    put(tmp_path, {"db.yaml": YAML})
-    assert rostra_cli("config", "apply", *flags, files(tmp_path, all_http())).status == 0
+    assert "shared is broken" in done.err
     assert agent.asked[-1].json()["Delete"] == []
+    assert rostra_cli(*command, "-prune", "-force").status == 0
+    assert agent.asked[-1].json()["Delete"] == ["service-defaults/db"]
 
 
 def test_other_files_stop_neither_lint_nor_prune(rostra_cli, agent, owned_entry, tmp_path):

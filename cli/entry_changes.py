@@ -1,0 +1,104 @@
+"""Decides what `config apply` makes of the cluster's entries: which it takes over, which it deletes, and which stay."""
+
+from __future__ import annotations
+
+import os
+from typing import NamedTuple
+
+from rostra.cli.command import Call, Flag
+from rostra.cli.entry_denies import OWNER, Entries, Setting, keep_denies, owner_of
+from rostra.cli.entry_files import Files, no_entries
+from rostra.cli.errors import Failed, UsageError
+from rostra.cli.output import warn
+from rostra.mesh.entries import EntryKey, title
+from rostra.mesh.fields import Json
+from rostra.wire.values.shell import shell_command
+from rostra.wire.values.text import some_of
+
+OWNERSHIP = (
+    Flag(
+        "owner",
+        "Owner name to mark these entries with. Default: the directory's name, if one directory is given."
+        " Without an owner, an entry keeps its owner, and a change to it gives a warning.",
+    ),
+    Flag("prune", "Delete the entries of -owner that are no longer in the files. It needs that flag.", "switch"),
+    Flag(
+        "force",
+        "Take over entries of another owner. With -prune, delete even if a directory is empty or a link is broken.",
+        "switch",
+    ),
+)
+_SHOWN_MAX = 8
+
+
+class Outcome(NamedTuple):
+    """The entries that exist after `config apply`, and the reasons why they differ from what was asked for.
+
+    `kept` has messages about the denies of other writers, by entry. `unpruned` says why `-prune` deletes nothing.
+    """
+
+    entries: Entries
+    kept: dict[EntryKey, list[str]]
+    unpruned: str
+
+    @property
+    def left_undone(self) -> list[str]:
+        messages = [message for of_entry in self.kept.values() for message in of_entry]
+        return [*messages, self.unpruned] if self.unpruned else messages
+
+
+def owner_for(call: Call) -> str:
+    """Return the owner that a command writes as, or ""."""
+    is_directory = len(call.args) == 1 and os.path.isdir(call.args[0])
+    return call["owner"] or (os.path.basename(os.path.abspath(call.args[0])) if is_directory else "")
+
+
+def applied(call: Call, files: Files, present: Entries, setting: Setting, *, as_any_owner: bool = False) -> Outcome:
+    """Return the result of applying the files to the `present` entries, with the flags -owner, -prune and -force.
+
+    With `as_any_owner`, each entry is treated as if its present owner applied it.
+    """
+    wanted = files.entries
+    owner = owner_for(call)
+    if call["prune"] and not owner:
+        raise UsageError("-prune needs an owner whose entries it may delete: give -owner")
+    for key in (key for key in wanted if owner and key in present and owner_of(present[key]) not in ("", owner)):
+        if as_any_owner:
+            present = present | {key: _owned_by(present[key], owner)}
+        elif not call["force"]:
+            raise Failed(
+                f'{title(present[key])} belongs to "{owner_of(present[key])}": give that as -owner, or take it over'
+                " with -force"
+            )
+    pruned = {key for key, entry in present.items() if call["prune"] and owner_of(entry) == owner} - wanted.keys()
+    unpruned = _why_unpruned(call, files, owner, pruned) if pruned else ""
+    if not wanted and not pruned:
+        warn(no_entries(call))
+    after = {key: entry for key, entry in present.items() if unpruned or key not in pruned}
+    after |= {key: _owned_by(entry, owner or owner_of(present.get(key, {}))) for key, entry in wanted.items()}
+    kept = keep_denies(owner, wanted, present, after, setting)
+    for key in (key for key in wanted if key in present and not owner):
+        if owner_of(present[key]) and after.get(key) != present[key]:
+            warn(
+                f'{title(present[key])} belongs to "{owner_of(present[key])}", whose next apply may undo this change:'
+                " if that is you, give it as -owner"
+            )
+    return Outcome(after, kept, unpruned)
+
+
+def _why_unpruned(call: Call, files: Files, owner: str, pruned: set[EntryKey]) -> str:
+    """Return why these entries must not be deleted, or ""."""
+    reasons = []
+    if not call["owner"]:
+        flag = shell_command("", f"-owner={owner}").strip()
+        reasons.append(
+            f"Other directories can have the same name: if this one holds all entries of its owner, add {flag}"
+        )
+    if files.gaps and not call.flags.get("force"):
+        reasons.append(f"Files may be missing ({some_of(files.gaps, _SHOWN_MAX)}): if none is, add -force")
+    names = some_of(sorted(map("/".join, pruned)), _SHOWN_MAX)
+    return ". ".join([f"-prune does not delete {names}", *reasons]) if reasons else ""
+
+
+def _owned_by(entry: Json, owner: str) -> Json:
+    return entry | {"Meta": dict(sorted((entry.get("Meta", {}) | {OWNER: owner}).items()))} if owner else entry
