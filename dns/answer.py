@@ -7,6 +7,7 @@ answer, with an SOA in the Authority section for negative caching. This module d
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
@@ -75,6 +76,7 @@ class DnsConfig(Struct, frozen=True):
     is_recursor_random: bool = False
     trusted_networks: tuple[str, ...] = ()  # empty: the private networks; see `rate_limit.py`
     rate_limit: int = 0
+    stale_s_max: float = math.inf  # older data gives no answer
 
     @property
     def zones(self) -> tuple[Labels, ...]:

@@ -84,6 +84,9 @@ class DatacenterPlanner:
             self._consult(SiteInstances(lookup.datacenter, problem=problem or SILENT, is_missing=True))
             # Even without a link, this site's servers may have the last known data.
             return (_wait_briefly(watched) or SERVFAIL) if problem else Wait(view)
+        if view.age_s > config.stale_s_max:
+            self._consult(SiteInstances(lookup.datacenter, problem=problem or UNREACHABLE, is_missing=True))
+            return SERVFAIL
         instances = () if kind in (NODES, QUERIES) else self._watches.instances(key, self._watches.by_key.get(key))
         self._consult(SiteInstances(lookup.datacenter, instances, view.age_s, problem or UNREACHABLE))
         if kind is Kind.QUERY:
@@ -150,6 +153,8 @@ class DatacenterPlanner:
         used.append(watched)
         view = watched.view
         problem = source.refusal or datacenters.problem(datacenter)
+        if view.is_ready and view.age_s > self._config.stale_s_max:
+            return self._consult(SiteInstances(datacenter, problem=problem or UNREACHABLE, is_missing=True))
         if view.is_ready:
             instances = self._watches.instances(key, self._watches.by_key.get(key))
             if key not in self._watches.by_key:  # no such service, or it has just gone

@@ -279,8 +279,11 @@ class Resolver:
         while self._unwatched_answers:
             self._leave_fast_path(self._unwatched_answers.pop())
         orders_left = RENEWED_ORDERS_MAX
+        is_too_stale = self._source.age_s > self._config.stale_s_max
         for key, rotation in list(self._cache.items()):
-            if rotation.plan.authority:
+            if is_too_stale:
+                self._invalidate(key)
+            elif rotation.plan.authority:
                 self._invalidate(key)  # its SOA carries the time
             elif self.datacenters.links in rotation.watched and (
                 rotation.plan.edns_option or any(watched.view.age_s for watched in rotation.watched)
@@ -397,8 +400,12 @@ class Resolver:
             if not self._first_names.is_ready:
                 return Wait(self._first_names)
             self._first_names = None
+        is_too_stale = source.age_s > config.stale_s_max
         if kind is Kind.REVERSE:
-            return self._plan_reverse(lookup, qtype)
+            reverse = self._plan_reverse(lookup, qtype)
+            return SERVFAIL if is_too_stale and isinstance(reverse, Planned) else reverse
+        if is_too_stale and kind is not Kind.ADDRESS:
+            return SERVFAIL
         soa = make_soa(config, lookup.zone, len(name), int(self._clock()))
         if qtype == TYPE_SOA and kind is not Kind.APEX and kind is not Kind.SERVERS:
             return Planned(plan_soa_below(soa))

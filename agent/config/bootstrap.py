@@ -115,7 +115,10 @@ def _usable_fields(found: LoadState, given: dict[str, tuple[str, object]]) -> di
     of_other_provider = ("PrivateKey", "RootCert") if provider == "vault" else ("Token", *OF_A_VAULT)
     fields = {}
     for key, (name, value) in given.items():
-        if key in map(folded, of_other_provider):
+        if key == "address" and "ca_provider" not in found.origins:
+            problem = f"{name} names a Vault, but the servers would create their own root"
+            refuse_if_new(found, *origin, f'{problem}: set connect.ca_provider = "vault", or "consul" to accept that')
+        elif key in map(folded, of_other_provider):
             found.concern(*origin, f'{name} is ignored, because connect.ca_provider is "{provider}"')
         elif key == "privatekeybits" and value == 224:
             found.concern(*origin, f"{name} = 224 is not supported by TLS 1.3; 256 applies")

@@ -59,6 +59,9 @@ class LoadState:
         self.exposures: list[str] = []
         self.ignored: dict[str, Given] = {}  # by the name in `ignored.py`
         self.unused: dict[str, None] = {}  # for the one warning about harmless keys
+        self.skipped_files: list[str] = []  # of configuration directories
+        self.texts_with_repeats: dict[str, str] = {}  # by file name; a repeated key has replaced an earlier one
+        self.malformed_values: list[Problem] = []  # those that are ignored
         self.sources: dict[str, object] = {}
         self.writer: Writer | None = None  # secrets are read with this user's permissions, see `settings/writers.py`
         self.is_reload = False
@@ -141,6 +144,7 @@ class LoadState:
         """Report a value that cannot be read. It is an error, except for the keys in `settings/tolerant.py`."""
         if (key or where) in IGNORED_IF_MALFORMED:
             self.concern(where, key, f"{message}; it is ignored")
+            self.malformed_values.append(Problem(where, key, message))
         else:
             self.problem(where, key, message)
 

@@ -247,6 +247,29 @@ async def test_all_datacenters_name_the_missing_ones(dns: Dns, monkeypatch: pyte
     await dns.becomes(ALL, ["10.2.0.1", "10.5.0.1"])
 
 
+@pytest.mark.parametrize("name", ["web.service.dc2.consul", "b.node.dc2.consul", ALL, "q.query.consul"])
+async def test_last_known_answers_end_at_the_staleness_limit(dns: Dns, name: str) -> None:
+    define(dns.local, datacenters=("dc2",))
+    dns.resolver.follow(DnsConfig(stale_s_max=0.0))
+    await dns.becomes(name, ["10.2.0.1"])
+    dns.sites.cut("dc2")
+    dns.resolver.tick()
+    assert await dns.data(name) == "SERVFAIL"
+    dns.sites.heal("dc2")
+    assert await dns.data(name) == ["10.2.0.1"]
+
+
+async def test_stale_datacenter_does_not_fail_the_answers_of_others(dns: Dns) -> None:
+    define(dns.local, datacenters=("dc3", "dc2"))
+    register(dns.dc3, "c", "10.3.0.1")
+    dns.resolver.follow(DnsConfig(stale_s_max=0.0))
+    await dns.becomes(ALL, ["10.3.0.1", "10.2.0.1"])
+    dns.sites.cut("dc3")
+    dns.resolver.tick()
+    assert await dns.data(ALL) == ["10.2.0.1"]
+    assert await dns.data("q.query.consul") == ["10.2.0.1"]
+
+
 # -- failover ----------------------------------------------------------------------------------------------------------
 
 
