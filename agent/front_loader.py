@@ -51,6 +51,10 @@ class FrontLoader:
 
             self._use(await Host.restored(self._parts()))
 
+    async def finish_writes(self) -> None:
+        if self._host is not None:
+            await self._host.server.finish_writes()
+
     async def stop(self) -> None:
         if self._host is not None:
             await self._host.stop()

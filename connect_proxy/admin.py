@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from rostra.runtime.network import listeners
+from rostra.runtime.network.web_pages import REBOUND, is_rebound
 from rostra.wire.values.address import split_host_port
 
 _REQUEST_BYTES_MAX: Final = 8192
@@ -38,9 +39,9 @@ def serve_admin(address: str, stats: Callable[[], dict[str, object]]) -> str:
                 continue
             with sock:
                 try:
-                    method, path = _read_request(sock)
-                    head, body = _answer(path, stats)
-                    sock.sendall(head if method == b"HEAD" else head + body)
+                    request = _read_request(sock)
+                    head, body = _answer(request, sock.getsockname()[1], stats)
+                    sock.sendall(head if request.startswith(b"HEAD ") else head + body)
                 except (OSError, RuntimeError):  # RuntimeError: a dict changed during iteration
                     pass
 
@@ -49,7 +50,7 @@ def serve_admin(address: str, stats: Callable[[], dict[str, object]]) -> str:
     return f"{bound[0]}:{bound[1]}"
 
 
-def _read_request(sock: socket.socket) -> tuple[bytes, str]:
+def _read_request(sock: socket.socket) -> bytes:
     data = b""
     until = time.monotonic() + _REQUEST_TIMEOUT_S
     while b"\r\n\r\n" not in data:
@@ -58,13 +59,16 @@ def _read_request(sock: socket.socket) -> tuple[bytes, str]:
         sock.settimeout(left_s)
         piece = sock.recv(4096)
         if not piece or len(data) > _REQUEST_BYTES_MAX:
-            return b"", ""
+            return b""
         data += piece
-    words = data.split(b"\r\n", 1)[0].split(b" ")
-    return words[0], words[1].decode("latin-1") if len(words) == 3 and words[0] in (b"GET", b"HEAD") else ""
+    return data
 
 
-def _answer(path: str, stats: Callable[[], dict[str, object]]) -> tuple[bytes, bytes]:
+def _answer(request: bytes, port: int, stats: Callable[[], dict[str, object]]) -> tuple[bytes, bytes]:
+    if is_rebound(request, port):
+        return _response("403 Forbidden", "text/plain", REBOUND)
+    words = request.split(b"\r\n", 1)[0].split(b" ")
+    path = words[1].decode("latin-1") if len(words) == 3 and words[0] in (b"GET", b"HEAD") else ""
     if path == "/stats":
         return _response("200 OK", "application/json", json.dumps(stats(), indent=1).encode() + b"\n")
     if path == "/ready":

@@ -29,6 +29,7 @@ from rostra.agent.front.probes import Probes
 from rostra.agent.front.services import FollowedServices
 from rostra.agent.front.tokens import DefaultToken, HostToken, is_management
 from rostra.agent.http.routing import Route
+from rostra.agent.http.server.app import GRACE_S
 from rostra.agent.registration.local import LocalAgent
 from rostra.dns.serve import DnsServer
 from rostra.mesh.fields import Json
@@ -218,7 +219,7 @@ class Host:
             sync.trigger()  # its token may have been copied from Consul by now
 
     async def stop(self) -> None:
-        await self.server.close(0.3)
+        await self.server.close(GRACE_S)
         await self._tasks.stop(0.5)
         await self._consul.close()
 
@@ -428,6 +429,7 @@ class Host:
                 await self._parts.listen_grpc(port.protocol, port.host, number)
             elif port.protocol != "dns":
                 tls = await self._parts.https_context() if port.protocol == "https" else None
+                self.server.foreign_pages.redirected_ports.add(port.of_consul)
                 await self.server.listen_tcp(port.host, number, tls=tls)
             elif self._parts.dns is None:
                 raise BadRequest("this agent must answer DNS in Consul's place: set ports.dns")

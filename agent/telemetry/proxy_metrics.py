@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import ipaddress
 import socket
 from collections.abc import Iterable
 from contextlib import suppress
@@ -21,8 +22,9 @@ from rostra.mesh.proxy_config import PAGE, TAGS
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.network import listeners
+from rostra.runtime.network.web_pages import REBOUND, is_rebound
 from rostra.wire.errors import RostraError
-from rostra.wire.values.address import is_address, split_host_port
+from rostra.wire.values.address import is_address, split_host_port, unmapped
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 #: The page is cached for this long, so that untrusted clients cannot flood the proxies.
@@ -153,8 +155,12 @@ class _Port:
             async with asyncio.timeout(CONNECTION_S):
                 status = "404 Not Found"
                 body = b"there is /metrics\n"
-                method, _, rest = (await reader.readuntil(b"\r\n\r\n")).partition(b" ")
-                if method in (b"GET", b"HEAD") and rest.startswith((b"/metrics ", b"/metrics?")):
+                request = await reader.readuntil(b"\r\n\r\n")
+                method, _, rest = request.partition(b" ")
+                if await _is_rebound(request, writer):
+                    status = "403 Forbidden"
+                    body = REBOUND
+                elif method in (b"GET", b"HEAD") and rest.startswith((b"/metrics ", b"/metrics?")):
                     self._text = self._text or self._tasks.start("ask the proxies", self._gather())
                     body = await asyncio.shield(self._text)
                     status = "200 OK"
@@ -172,3 +178,11 @@ class _Port:
             return await text_of(self._envoys, _wanted(self._envoys).get(self._address, ()))
         finally:
             asyncio.get_running_loop().call_later(KEPT_S, setattr, self, "_text", None)
+
+
+async def _is_rebound(request: bytes, writer: asyncio.StreamWriter) -> bool:
+    peer = writer.get_extra_info("peername")
+    own = writer.get_extra_info("sockname")
+    if peer is None or own is None:
+        raise ConnectionResetError("the client has gone")
+    return ipaddress.ip_address(unmapped(peer[0])).is_loopback and await asyncio.to_thread(is_rebound, request, own[1])

@@ -31,9 +31,12 @@ class Lifetime:
         self.status = 0  # the process's exit status, once it stops
         self.tasks = Tasks("agent")
         self.stop_steps: list[StopStep] = []  # they run in reverse order
+        #: These run first and together, while all parts still work. Each has its own time limit.
+        self.finish_steps: list[StopStep] = []
 
     async def stop(self) -> None:
         """Stop the parts in turn. If one hangs, for example on its disk, stop all remaining parts at once."""
+        await asyncio.gather(*starmap(_stop_part, self.finish_steps))
         remaining: list[StopStep] = [("background tasks", partial(self.tasks.stop, 0.5)), *self.stop_steps]
 
         async def stop_in_turn() -> None:

@@ -14,7 +14,7 @@ from rostra.agent.cluster.membership.node_settings import api_socket, data_dir
 from rostra.agent.config import Config
 from rostra.agent.config.tls import HTTPS, Listener
 from rostra.agent.context import Agent
-from rostra.agent.http.server.app import HttpServer
+from rostra.agent.http.server.app import GRACE_S, HttpServer
 from rostra.agent.listener_tls import ListenerTls
 from rostra.agent.reload import Reload
 from rostra.agent.routes import all_routes
@@ -62,7 +62,8 @@ def build_http(lifetime: Lifetime, agent: Agent, reload: Reload) -> HttpServer:
     reload.parts.append(http.follow)
     # Stopped after HTTP and before the server process, so that no task looks for a process that is exiting.
     lifetime.stop_steps.append(("background tasks", lambda: lifetime.tasks.stop(0.5)))
-    lifetime.stop_steps.append(("http", lambda: http.close(0.3)))
+    lifetime.stop_steps.append(("http", lambda: http.close(GRACE_S)))
+    lifetime.finish_steps.append(("http", http.finish_writes))
     return http
 
 

@@ -2,8 +2,8 @@
 
     join port  →  connection to a server  →  local state  →  HTTP  →  anti-entropy, DNS  →  sidecars
 
-Parts stop in reverse order, within two seconds. On a server, `agent/run.py` spawns the server process before it imports
-this module, because that process takes longer to start.
+Once the HTTP writes under way have ended, parts stop in reverse order, within two seconds. On a server, `agent/run.py`
+spawns the server process before it imports this module, because that process takes longer to start.
 """
 
 from __future__ import annotations
@@ -453,6 +453,7 @@ async def serve_front(
     agent.front.step = lambda name, given: lifetime.shielded("migration step", front.step(name, given))
     reload.parts.append(front.follow)
     lifetime.stop_steps.append(("front", front.stop))
+    lifetime.finish_steps.append(("front", front.finish_writes))
 
 
 def add_gauges(node: OwnNode, link: ServerLink, agent: Agent) -> None:

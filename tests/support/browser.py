@@ -26,11 +26,11 @@ class ApiWithToken(Api):
 
 
 @contextmanager
-def chromium() -> Iterator[Any]:
+def chromium(*more_flags: str) -> Iterator[Any]:
     api = pytest.importorskip("playwright.sync_api", reason="Playwright is not installed: pip install -e '.[lab]'")
     program = shutil.which("chromium") or pytest.skip("Chromium is not installed: apt-get install chromium")
     # Without a graphics card, Chromium would emulate one.
-    flags = ["--disable-gpu", "--no-proxy-server"]
+    flags = ["--disable-gpu", "--no-proxy-server", *more_flags]
     with api.sync_playwright() as driver, driver.chromium.launch(executable_path=program, args=flags) as browser:
         yield browser
 

@@ -40,7 +40,8 @@ class MalformedRequest(Exception):
 class RequestHead:
     """The request line and headers. If a header is repeated, `headers.get` returns its first value, as Go does.
 
-    `body_bytes` is None for a chunked body. `raw` is the head as it was received, or empty if it came in pieces.
+    `body_bytes` is None for a chunked body. `raw` is the head as it was received, or empty if it came in pieces or
+    must not take the fast path.
     """
 
     method: str

@@ -68,6 +68,7 @@ from rostra.agent.http.routing import (
 )
 from rostra.agent.http.server import sockets
 from rostra.agent.http.server.connection import Connection, ServerParts
+from rostra.agent.http.server.foreign_pages import ForeignPages
 from rostra.agent.http.server.not_found import clean_path, moved, no_endpoint, origin_form, other_method
 from rostra.agent.http.server.open_connections import OpenConnections
 from rostra.agent.http.server.static_files import StaticFiles
@@ -75,6 +76,7 @@ from rostra.agent.settings.table import Config
 from rostra.agent.views import translate
 from rostra.runtime.concurrency.slices import each_in_slices, joined, work_queue
 from rostra.runtime.concurrency.tasks import Tasks
+from rostra.runtime.network.web_pages import is_browser
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.runtime.observability.metrics import Histogram
 from rostra.runtime.process import stored_sockets
@@ -94,6 +96,10 @@ PATH_SHOWN_MAX = 200
 _CONSULS = {"PUT /v1/kv/{key}": "kvs.apply", "PUT /v1/txn": "txn.apply"}
 #: Time limit for receiving and processing a streamed request body.
 BODY_S = 3600.0
+#: How long a stop waits for writes. A restart's deadline (`stored_sockets.py`) runs meanwhile, so no lease grows.
+FINISH_WRITES_S = 5.0
+#: How long a stop waits for anything else.
+GRACE_S = 0.3
 
 _BLOCKS = frozenset(("index", "hash", "wait"))
 
@@ -123,6 +129,7 @@ class HttpServer:
         self._blocking_queries = BlockingQueryLimit(self.connections.evict_half_closed_among)
         self._compression = Compression()
         self._static_files = StaticFiles()
+        self.foreign_pages = ForeignPages(agent)
         parts = ServerParts(
             self.handle,
             self.connections,
@@ -159,6 +166,7 @@ class HttpServer:
             config.http_block_endpoints, config.allow_write_http_from, headers, config.mesh_enabled
         )
         self.first_reads.follow(config.http_block_endpoints, headers)
+        self.foreign_pages.follow(config)
         self.connections.per_client_max = config.http_max_conns_per_client
         is_limited = config.request_limits == "enforcing"
         self._rates = RequestRateLimit(config.read_rate, config.write_rate) if is_limited else RequestRateLimit(0, 0)
@@ -224,13 +232,27 @@ class HttpServer:
         self._listeners.append(await loop.create_unix_server(self._new_connection, sock=sock, backlog=sockets.BACKLOG))
         self._unix_paths.append(path)
 
-    async def close(self, timeout_s: float = 5.0) -> None:
-        """Stop accepting, give handshakes and then requests `timeout_s` to finish, and close all connections."""
+    async def finish_writes(self, timeout_s: float = FINISH_WRITES_S, *, grace_s: float = GRACE_S) -> None:
+        """Stop accepting, and wait for the writes that are under way. Call `close` afterwards.
+
+        A request that has yet to arrive gets `grace_s` to turn out to be a write. Blocking queries keep waiting, and
+        lock holders among them are still failed when their lease expires.
+        """
+        await self._stop_accepting(grace_s)
+        await self.connections.finish_writes(timeout_s, grace_s)
+
+    async def _stop_accepting(self, handshake_s: float) -> None:
+        for close in self._closers.values():
+            close()
         for listener in self._listeners:
             listener.close()
-        await self._tasks.stop(timeout_s)
-        await self._handshakes.finish(timeout_s)
+        await self._handshakes.finish(handshake_s)
         await asyncio.sleep(0)  # a connection is made one turn after it was accepted
+
+    async def close(self, timeout_s: float = 5.0) -> None:
+        """Stop accepting, give handshakes and then requests `timeout_s` to finish, and close all connections."""
+        await self._stop_accepting(timeout_s)
+        await self._tasks.stop(timeout_s)
         self.first_reads.clear()
         await self.fast_reads.close()
         await self.connections.close(timeout_s)
@@ -330,6 +352,16 @@ class HttpServer:
             large_reads=self._large_reads if method in READS else None,
             connection=connection,
         )
+        headers = head.headers
+        may_be_browser = (  # without a call, for the sake of all other clients
+            "Origin" in headers
+            or "Sec-Fetch-Site" in headers
+            or "Accept-Language" in headers
+            or ("User-Agent" in headers and "Mozilla/" in headers["User-Agent"])
+        )
+        if may_be_browser and is_browser(headers):
+            head.raw = b""  # the fast path would repeat the response on any listener, and for other tokens
+            await self.foreign_pages.check(connection, request)
         if route.root == "only" or (not remote and (route.trusts_owner or route.root)):
             route = for_peer(route, request, self._agent.config)
         if is_streamed:

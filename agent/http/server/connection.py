@@ -24,6 +24,7 @@ from typing import cast
 from msgspec import Struct
 
 from rostra.agent.cluster.caching.read_batches import BegunReads
+from rostra.agent.http.admission.access import READS
 from rostra.agent.http.fast_path.fast_reads import FastReads
 from rostra.agent.http.fast_path.fast_writes import FAST_WRITE_PREFIX, FastWrites
 from rostra.agent.http.fast_path.first_reads import FirstReads
@@ -102,6 +103,8 @@ class Connection(asyncio.Protocol):
         self._wakeup: asyncio.Future[None] | None = None
         self._is_idle = False  # it waits for the first byte of a request
         self._is_on_fast_path = False  # it must keep waiting until the fast path has responded
+        self._has_request = False  # it has read a request's head, and has not yet written the response
+        self.has_write = False  # that request, or the one on the fast path, is a write
         self._is_shutting_down = False
         self._has_sent_last = False  # the fast path has sent a response that closes the connection
         self._has_had_input = False
@@ -234,6 +237,10 @@ class Connection(asyncio.Protocol):
             return not unsent
         return False
 
+    def expects_request(self) -> bool:
+        """Return whether a connection that was shut down stays open for a request whose head it has not yet read."""
+        return not (self._has_request or self._is_on_fast_path or self._has_sent_last or self.transport.is_closing())
+
     def _is_request_on_its_way(self) -> bool:
         """Return whether the kernel has unread input, or the client has only just connected."""
         if not self._has_had_input and self._loop.time() - self.last_response_at < FIRST_REQUEST_S:
@@ -263,13 +270,16 @@ class Connection(asyncio.Protocol):
         if data.startswith(b"GET "):
             is_taken = server.fast_reads.begin(self, data) or server.first_reads.begin(self, data)
         else:
+            self.has_write = True
             is_taken = data.startswith(FAST_WRITE_PREFIX) and server.fast_writes.begin(self, data)
         if not is_taken:
+            self.has_write = False
             self._is_on_fast_path = False
         return is_taken
 
     def fast_path_respond(self, data: bytes, keep_alive: bool) -> None:
         self._is_on_fast_path = False
+        self.has_write = False
         if self.transport.is_closing():
             return
         self.transport.write(data)
@@ -318,12 +328,16 @@ class Connection(asyncio.Protocol):
         server = self._server
         try:
             while (head := await self._read_head()) is not None:
+                self._has_request = True
+                self.has_write = head.method not in READS
                 response = await server.handle(self, head)
                 self.begun_reads.clear()
                 skips_body = self._parser.in_body and head.keep_alive
                 if skips_body and (head.body_bytes or 0) > SKIPPED_BYTES_MAX:
                     head.keep_alive = False
                 await write_response(self, head, response, server.write_scheduler)
+                self._has_request = False
+                self.has_write = False
                 self.last_response_at = self._loop.time()
                 if (skips_body and not await self._skip_body()) or not head.keep_alive:
                     break

@@ -13,13 +13,18 @@ from rostra.runtime.concurrency.tasks import wait_at_most
 
 #: Time limit for receiving a request head, from its first byte.
 HEAD_S = 30.0
+#: How often a stop looks whether the writes have ended.
+WRITES_CHECK_S = 0.01
 
 
 class OpenConnection(Protocol):
     remote: str  # the client's IP address, or "" on a Unix socket
     last_response_at: float  # or when it was opened
+    has_write: bool  # a write is under way
 
     def is_unused(self) -> bool: ...
+
+    def expects_request(self) -> bool: ...
 
     def time_out_head(self) -> None: ...
 
@@ -88,6 +93,23 @@ class OpenConnections:
             del self._half_closed[oldest]
             oldest.abort()
         return oldest is not None
+
+    async def finish_writes(self, timeout_s: float, grace_s: float) -> None:
+        """Close each connection after its current request, and wait until none has a write.
+
+        For the first `grace_s`, a request that is still arriving counts as a write.
+        """
+        now = asyncio.get_running_loop().time
+        began = now()
+        busy = list(self.all)
+        for connection in busy:
+            connection.shut_down()
+        while (waited_s := now() - began) < timeout_s:
+            is_early = waited_s <= grace_s
+            busy = [one for one in busy if one in self.all and (one.has_write or (is_early and one.expects_request()))]
+            if not busy:
+                return
+            await asyncio.sleep(WRITES_CHECK_S)
 
     async def close(self, timeout_s: float) -> None:
         """Give the responses in flight `timeout_s` to finish, and then abort the remaining connections."""

@@ -22,7 +22,8 @@ async function send(method, path, { body, signal, secret = token() } = {}) {
     method,
     signal,
     body: body instanceof Uint8Array ? body : JSON.stringify(body),
-    headers: secret ? { "X-Consul-Token": secret } : {},
+    // The first header shows that the request is same-origin, even if a reverse proxy has replaced Host.
+    headers: { "X-Rostra-Web-UI": "1", ...(secret && { "X-Consul-Token": secret }) },
     cache: "no-store",
     redirect: "error", // a name with dots and slashes must not lead to another route
   }).catch(() => Promise.reject(new Error("Cannot reach the agent.")));

@@ -246,6 +246,18 @@ def following(namespace: None, processes: Processes, tmp_path: Path) -> Host:
 
 
 @pytest.mark.long
+def test_front_relays_no_request_of_a_foreign_page_without_a_token(following: Host) -> None:
+    following.migrate("front", *following.source, *following.files)
+    rebound = {"Host": "page.test:8500", "Origin": "http://page.test:8500"}
+    for page in ({"Origin": "http://page.test"}, rebound, rebound | {"X-Rostra-Relay": "consul"}):
+        with closing(Asked(HOST, 8500)) as connection:
+            assert connection("GET", "/v1/catalog/nodes", **page)[0] == 403
+        assert ask("GET", "/v1/catalog/nodes", **page)
+    with closing(Asked(HOST, 8500)) as connection:
+        assert connection("GET", "/v1/catalog/nodes", Host="page.test:8500")[0] == 200
+
+
+@pytest.mark.long
 def test_names_that_consul_hides_stay_hidden(following: Host) -> None:
     def is_hidden() -> bool:
         eventually("DNS answers", lambda: dig_short(HOST, 8600, "o.node.consul") == [HOST], 30)

@@ -94,6 +94,15 @@ def test_idle_connections_do_not_block_prometheus(host: Host) -> None:
         assert idle[0].recv(1) == b""
 
 
+def test_browser_under_a_foreign_name_gets_no_metrics(host: Host) -> None:
+    browser = {"User_Agent": "Mozilla/5.0 (X11) Gecko/20100101"}
+    foreign = {"Host": f"page.test:{host.page[1]}"}
+
+    statuses = [ask(host.page, "/metrics", **headers).status for headers in (browser, foreign, browser | foreign)]
+
+    assert statuses == [200, 200, 403]
+
+
 def test_address_in_use_is_reported_and_bound_once_free(host: Host, module_processes: Processes) -> None:
     agent = host.agent
     with socket.create_server((agent.host, 0)) as taken:

@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -98,6 +99,19 @@ def test_the_admin_address_answers_stats_and_ready(start, eventually):
     stats = json.load(urllib.request.urlopen(base + "/stats", timeout=60))
     assert stats["service"] == "web"
     assert stats["inbound_open"] == 0
+
+
+def test_admin_address_refuses_a_browser_under_a_foreign_name(start):
+    port = admin_port(start("-admin-addr=127.0.0.1:0"))
+    url = f"http://127.0.0.1:{port}/stats"
+    browser = {"User-Agent": "Mozilla/5.0 (X11) Gecko/20100101"}
+    foreign = {"Host": f"page.test:{port}"}
+    for headers in (browser, foreign):
+        with urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=60) as reply:
+            assert reply.status == 200
+    with pytest.raises(urllib.error.HTTPError, match="403") as refused:
+        urllib.request.urlopen(urllib.request.Request(url, headers=browser | foreign), timeout=60)
+    refused.value.close()
 
 
 def test_the_admin_address_answers_again_after_a_time_without_descriptors(start):
