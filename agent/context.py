@@ -27,7 +27,6 @@ from rostra.agent.offline.state import OfflineState
 from rostra.agent.settings.table import Config
 from rostra.runtime.observability.metrics import Histogram, Metrics
 from rostra.wire.caller import Caller
-from rostra.wire.methods.status import ENFORCES_ACLS
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.caching.cache import Results
@@ -53,7 +52,7 @@ class ServerStats:
 
 @dataclass(slots=True)
 class CurrentConfig:
-    """Holder of the current configuration, which a reload replaces."""
+    """Holder of the configuration in force. A reload replaces it, and so does a new access policy of the servers."""
 
     config: Config = field(default_factory=Config)
 
@@ -66,7 +65,7 @@ class FrontHooks:
     step: Callable[[str, dict[str, Any]], Awaitable[None]] | None = None
 
 
-@dataclass(slots=True, frozen=True, eq=False, kw_only=True)
+@dataclass(slots=True, eq=False, kw_only=True)
 class Agent:
     """The parts of a running agent. `server_process` is None on a client.
 
@@ -97,7 +96,8 @@ class Agent:
     leave: Callable[[], Awaitable[None]]
     join: Callable[[str], Awaitable[None]]
     reload: Callable[[], Awaitable[Config]]
-    #: Resolves a caller's token, for endpoints that the agent serves itself; None if ACLs are off.
+    #: Resolves a caller's token, for endpoints that the agent serves itself. None while ACLs are off, which
+    #: the servers can change at any time: see `wiring/access.py`.
     authorize: Callable[[Caller], Awaitable[Known]] | None = None
     #: Like `authorize`, but it may lag behind a change of the token: see `AgentAuthorizers.recent`.
     authorize_recent: Callable[[Caller], Awaitable[Known]] | None = None
@@ -123,11 +123,6 @@ class Agent:
     @property
     def config(self) -> Config:
         return self.current_config.config
-
-    @property
-    def may_have_acls(self) -> bool:
-        """False only if ACLs are off at this agent, and its server has said that they are off there too."""
-        return self.current_config.config.acl_enabled or self.home.servers.server_hello.get(ENFORCES_ACLS) is not False
 
     @property
     def home(self) -> Agent:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from rostra.agent.config import SETTINGS, Config, ConfigErrors
+from rostra.agent.config.access import under_policy
 from rostra.agent.config.problems import stamp
 from rostra.agent.config.tls import GRPC, HTTPS
 from rostra.agent.context import CurrentConfig
@@ -19,6 +20,7 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
 from rostra.runtime.process import systemd
+from rostra.wire.conventions.access_policy import OPEN, AccessPolicy
 from rostra.wire.errors import BadRequest, NotFound, RostraError
 
 log = _log.get("agent")
@@ -39,6 +41,8 @@ class Reload:
         self._local = local
         self._current_config = current_config
         self._read = read
+        self._written = current_config.config  # as loaded, without the access policy of the servers
+        self._of_servers = OPEN
         self._one_at_a_time = asyncio.Lock()
         self._reloaded = asyncio.Event()
         #: Each is called with the new configuration, and must not fail.
@@ -52,7 +56,7 @@ class Reload:
     async def __call__(self, *, is_automatic: bool = False) -> Config:
         """Reload and return the new configuration. If RostraError is raised, nothing has changed."""
         async with self._one_at_a_time:
-            before = self._current_config.config
+            before = self._written
             systemd.reloading()
             try:
                 return await self._take_over(before, is_automatic)
@@ -73,10 +77,9 @@ class Reload:
             await _register_files(self._local, before)
             await self._local.put_back(*over_http)
             raise
-        self._current_config.config = config
+        self._written = config
         self._reloaded.set()
-        for part in self.parts:
-            part(config)
+        self._apply()
         for warning in config.warnings:
             if warning not in before.warnings:
                 log.warn(warning)
@@ -89,6 +92,16 @@ class Reload:
             conditions.clear(RESTART_PART)
         log.info("configuration reloaded", needs_restart=", ".join(config.needs_restart) or "nothing")
         return config
+
+    def follow_servers(self, policy: AccessPolicy) -> None:
+        """Apply the servers' access policy wherever it is stricter than the configuration, also after later reloads."""
+        self._of_servers = policy
+        self._apply()
+
+    def _apply(self) -> None:
+        config = self._current_config.config = under_policy(self._written, self._of_servers)
+        for part in self.parts:
+            part(config)
 
     async def at_each(self, hang_up: asyncio.Event) -> None:
         """Reload each time the SIGHUP handler sets `hang_up`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from typing import Any
 
+from rostra.wire.conventions.access_policy import AccessPolicy
 from rostra.wire.errors import BadRequest
 
 
@@ -40,7 +41,7 @@ class ServerSettings:
     heartbeat_s: float = 0.1
     acl_enabled: bool = False
     acl_default_allow: bool = True
-    intentions_default_allow: bool = True  # only reported, to other datacenters
+    intentions_default_allow: bool = True  # the agents enforce it
     acl_lists_keys: bool = False
     acl_seals_secrets: bool = False  # `acl.token_secrets` is "sealed"
     acl_management: str = ""  # the secret of the management token, which is created if there is none
@@ -65,6 +66,11 @@ class ServerSettings:
     log_json: bool = False
     log_outputs: dict[str, Any] | None = None  # fields of `LogOutputs`
     version: str = ""
+
+    @property
+    def access_policy(self) -> AccessPolicy:
+        denies_requests = self.acl_enabled and not self.acl_default_allow
+        return AccessPolicy(self.acl_enabled, denies_requests, not self.intentions_default_allow)
 
     @classmethod
     def from_map(cls, message: object) -> ServerSettings:

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
+from rostra.agent.config.access import settle_access
 from rostra.agent.config.drain_default import drains_by_default
 from rostra.agent.config.node_name import default_node_name
 from rostra.agent.config.problems import BAD, LoadState
@@ -50,7 +51,7 @@ def settle(found: LoadState) -> None:
     _settle_tagged_addresses(found)
     _settle_joins(found, "retry_join", "join_sources")
     _settle_federation(found)
-    _settle_acls(found)
+    settle_access(found)
     _settle_staleness(found)
     _settle_rest(found)
     _settle_drain_timeout(found)
@@ -306,27 +307,6 @@ def _settle_staleness(found: LoadState) -> None:
         found.concern(*found.origin("dns_allow_stale"), message)
     if 0 < found.values["dns_max_stale_s"] < DEFAULTS["dns_max_stale_s"]:
         found.concern(*found.origin("dns_max_stale_s"), message)
-
-
-def _settle_acls(found: LoadState) -> None:
-    v = found.values
-    is_explicit = "acl_enabled" in found.origins
-    legacy = found.given.get("acl_datacenter")
-    if legacy is not None and not is_explicit:
-        v["acl_enabled"] = True  # in Consul this key enables ACLs, even if it is empty
-    elif legacy is not None and not v["acl_enabled"]:
-        where = found.origin("acl_enabled")[0]
-        found.concern(legacy.where, legacy.key, f"ACLs stay disabled, because acl.enabled is false ({where})")
-    elif not is_explicit and v["acl_default_policy"] == "deny":
-        found.exposure(*found.origin("acl_default_policy"), "nothing is denied until acl.enabled is true")
-    has_acl_settings = "acl_default_policy" in found.origins if v["acl_enabled"] else is_explicit
-    if (automatic := found.ignored.get("auto_config.enabled")) and automatic.value and not has_acl_settings:
-        found.problem(
-            automatic.where,
-            automatic.key,
-            "not supported: this agent would get no ACL settings from the servers, and start without access control;"
-            " set acl.enabled and acl.default_policy here",
-        )
 
 
 def _refuse_shared_ports(found: LoadState) -> None:

@@ -179,8 +179,7 @@ class Ads(Server):
         with _connected(envoys, feed, "" if self._is_own else name):
             try:
                 async with asyncio.TaskGroup() as group:
-                    is_trusted = self._is_own or envoys.authorize is None
-                    works = [feed.run(send)] if is_trusted else [feed.run(send), token_check.watch(feed)]
+                    works = [feed.run(send)] if self._is_own else [feed.run(send), token_check.watch(feed)]
                     tasks = [group.create_task(work) for work in works]
                     while request is not None:
                         asked = protos.asked(request, is_delta)

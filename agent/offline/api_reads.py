@@ -134,12 +134,7 @@ class StoredReads:
         file = self.watches.catalog
         for (query, token), served in self._served.items():
             reader = self._tokens.reader(token)
-            if (
-                reader
-                and self._tokens.are_rules_known
-                and query == subject_of(query)
-                and not isinstance(query, KeyQuery)
-            ):
+            if reader and query == subject_of(query) and not isinstance(query, KeyQuery):
                 key = record_key(query, reader)
                 if key not in file.records or file.records[key].index < served.record.index:
                     file.put(key, served.record)

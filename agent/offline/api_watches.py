@@ -127,17 +127,6 @@ class ApiWatches(StoredWatches):
             problem = f"this host stores at most {what}, so some of its reads would fail without servers"
             conditions.report(self.part, problem, remedy, for_s=IN_USE_S)
 
-    async def forget_all(self) -> None:
-        """Remove all records, because only the servers have ACLs."""
-        if self._configured:
-            problem = "the servers enforce ACLs and this agent does not, so it stores no services or keys for HTTP"
-            conditions.report(self.part, problem, "Set acl.enabled on this agent, and restart it.")
-        self.set_readers({})
-        for file in (self.catalog, self.keys):
-            for key in list(file.records):
-                file.remove(key)
-            await file.commit()
-
     def set_own(self, subjects: Iterable[Storable]) -> None:
         own = set(islice(subjects, SUBJECTS_MAX))
         self._pending.update(dict.fromkeys(own - self._own))

@@ -41,7 +41,6 @@ from rostra.server.state.federation.imported import ImportedInstances
 from rostra.server.state.membership.cluster import Members
 from rostra.server.state.mesh.gateway import GatewayInstances
 from rostra.wire.errors import RostraError
-from rostra.wire.methods.status import SITE_DEFAULTS
 from rostra.wire.reasons import Reason
 
 log = logging.get("agent.offline")
@@ -168,7 +167,7 @@ class OfflineState:
                 if not (self.is_enabled if key.kind == TOKEN_KIND else user):
                     file.remove(key)
             await file.commit()
-        if self.is_enabled and self.tokens.has_acls:
+        if self.is_enabled:
             self._tasks.supervise("store presented tokens", lambda: self.tokens.admit_presented(self._api.report_limit))
 
     async def stop(self) -> None:
@@ -192,6 +191,12 @@ class OfflineState:
         key = key_of(query, token)
         parts = filter(None, (self.dns, self.mesh))
         return max((part.watches[key].restored_index for part in parts if key in part.watches), default=0)
+
+    def use_acls(self, has_acls: bool) -> None:
+        """Follow the cluster's access policy. Stored reads are filtered by their reader's permissions when served."""
+        if has_acls != self.tokens.has_acls:
+            self.tokens.use_acls(has_acls)
+            self._maintain_at = 0.0
 
     def refused(self, reason: Reason) -> None:
         """React to the servers' refusal of this node."""
@@ -291,22 +296,6 @@ class OfflineState:
                 file.write_now()
         if previous < Phase.CUT_OFF <= phase and any(file.records for file in self._files):
             log.info("no server with a leader responds; using the last known state")
-        if phase is Phase.CURRENT and self.is_enabled and not self.tokens.has_acls:
-            self._tasks.start("ask whether ACLs are on", self._learn_acls())
-
-    async def _learn_acls(self) -> None:
-        """Find out whether the servers enforce ACLs, although this agent does not. It could then filter no record."""
-        while self.outage.phase is Phase.CURRENT:
-            try:
-                defaults = await self._sync.servers.call(SITE_DEFAULTS, {})
-            except RostraError:
-                await asyncio.sleep(PROBLEM_S)
-                continue
-            self.tokens.are_rules_known = not defaults["acl_enabled"]
-            self.tokens.raise_version()
-            if defaults["acl_enabled"]:
-                await self._api.forget_all()
-            return
 
     def _open_api_watches(self) -> None:
         if self._tokens_version != self.tokens.version:
@@ -362,8 +351,7 @@ class OfflineState:
         if self.tokens.has_acls:
             state = self.tokens.recall(dns.token())
             return state.can if state else None
-        servers_have_acls = any(record.hides or record.error for record in dns.file.records.values())
-        return None if servers_have_acls else EVERYTHING
+        return EVERYTHING
 
     def _refresh_mesh(self) -> None:
         """Close the proxies that run from stored permissions when those become too old."""

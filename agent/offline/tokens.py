@@ -14,8 +14,14 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
 
-from rostra.acl.policy_authorizer import PolicyAuthorizer
-from rostra.agent.cluster.access.token_watches import ASK_S, NOT_KNOWN_HERE, UNKNOWN_TOKEN, TokenState, TokenWatches
+from rostra.agent.cluster.access.token_watches import (
+    ASK_S,
+    NOT_KNOWN_HERE,
+    UNKNOWN_TOKEN,
+    UNRESTRICTED,
+    TokenState,
+    TokenWatches,
+)
 from rostra.agent.cluster.contact import Phase
 from rostra.agent.offline.outage import IN_USE_S, AgeLimit, Outage
 from rostra.agent.offline.record import Record, RecordKey, hash_token
@@ -71,14 +77,21 @@ class StoredTokens:
         self._presented: dict[str, None] = {}  # not known to be valid yet
         self._has_presented = asyncio.Event()
         self._readers: dict[RecordKey, Reader] = {}
-        unrestricted = TokenState(PolicyAuthorizer(default_allow=True), "")
-        self._anybody = Reader(_key(""), Record({}, 0.0, 0.0), unrestricted)
+        self._anybody = Reader(_key(""), Record({}, 0.0, 0.0), UNRESTRICTED)
         #: Grows when a token is added, removed or changed.
         self.version = 0
         self.on_new_version: Callable[[], None] = lambda: None
-        #: False if ACLs are off at this agent, until the servers have said that they are off there too.
-        self.are_rules_known = has_acls
         self._unfollow: dict[str, Callable[[], None]] = {}
+
+    def use_acls(self, has_acls: bool) -> None:
+        """Note that the servers have turned ACLs on or off."""
+        self.has_acls = has_acls
+        self._registered = {}
+        self._recent.clear()
+        self._presented.clear()
+        for token in list(self._unfollow):
+            self._forget(token)
+        self.raise_version()
 
     @property
     def phase(self) -> Phase:
@@ -107,7 +120,7 @@ class StoredTokens:
     def readers(self) -> dict[str, Reader]:
         """Return the valid tokens that this process has, those of the agent and its registrations first."""
         if not self.has_acls:
-            return {"": self._anybody} if self.are_rules_known else {}
+            return {"": self._anybody}
         found = ((token, self.reader(token)) for token in (*self._registered, *self._recent))
         return {token: reader for token, reader in found if reader and reader.state.exists}
 

@@ -351,8 +351,6 @@ class Leaves:
                 if not isinstance(e, RostraError):  # waiters need an error, so this task cannot just be restarted
                     conditions.report_defect("leaf renewal", e, service=key[0])
                 error = e if isinstance(e, RostraError) else Internal("cannot get a leaf: see the agent's process log")
-                if isinstance(error, Denied):
-                    self.watches.enable(self.servers)
                 held.failures += 1
                 held.failure = type(error).__name__
                 if held.leaf is None or self._now_ms() >= held.leaf.valid_before_ms:

@@ -287,8 +287,6 @@ class FollowedProxy:
             served = self._make() if self._update_inputs() or self._has_host_changed else None
             self._has_host_changed = False
         except RostraError as error:
-            if isinstance(error, Denied):
-                self._owner.leaves.watches.enable(self._owner.leaves.servers)
             self._fail(self.named(error))
         except ValueError as error:  # includes SnapshotError
             self._fail(BadRequest(f"no snapshot can be made for {self.row.id}: {error}"))
@@ -545,9 +543,15 @@ class ProxyConfigs:
                 self._end(proxy_id)
 
     def host_changed(self) -> None:
-        """Apply a change of `host_denies` or `paused` to all proxies."""
+        """Apply a change of `host_denies`, `paused` or `default_allow` to all proxies."""
         for proxy in self.all_followed:
             proxy.host_changed()
+
+    def use_default(self, allows: bool) -> None:
+        """Apply the default for connections that match no intention to all proxies."""
+        if allows != self.default_allow:
+            self.default_allow = allows
+            self.host_changed()
 
     def use_rule(self, rule: MeshRule) -> None:
         """Apply a reloaded `consul_api` to the endpoints of all proxies."""

@@ -5,7 +5,7 @@ replacement value, which is never less secure than the configured value. The loa
 
 Earlier releases also accepted any value for the keys that they ignored. A malformed value of such a key is ignored with
 a warning, unless the key affects security: the TLS settings of a port, `serf_lan_allowed_cidrs`, `acl_datacenter`,
-`connect.enabled`, `peering.enabled` and `auto_config.enabled`.
+`connect.enabled` and `peering.enabled`.
 """
 
 from __future__ import annotations

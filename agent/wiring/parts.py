@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from rostra.agent.cluster.access.authorizers import AgentAuthorizers, with_recovery_token
 from rostra.agent.cluster.access.token_watches import TokenWatches
 from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.caching.cache import Results
@@ -15,6 +14,7 @@ from rostra.agent.cluster.membership.node_settings import data_dir, keeps_tokens
 from rostra.agent.cluster.sites.datacenters import Datacenters
 from rostra.agent.cluster.sites.wanted_imports import WantedImports
 from rostra.agent.config import Config
+from rostra.agent.config.access import policy_of
 from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.definitions.definition import Scripts
 from rostra.agent.envoy.instances import Envoys
@@ -29,6 +29,7 @@ from rostra.agent.registration.anti_entropy import NodeIdentity as AboutNode
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.reload import Reload
 from rostra.agent.views.row_filters import mesh_rule
+from rostra.agent.wiring.access import AccessControl
 from rostra.agent.wiring.departure import Departure
 from rostra.agent.wiring.lifetime import Lifetime
 from rostra.agent.wiring.offline import state_owner
@@ -63,7 +64,7 @@ def build_agent(
     sync = AntiEntropy(local, link, results, _about_node(config, node_id), is_server=node.is_server, tokens=tokens)
     sync.writes_intervals = config.consul_api == CURRENT
     link.on_connected.append(sync.trigger)
-    token_watches = TokenWatches(link if config.acl_enabled else None)
+    token_watches = TokenWatches(denies_by_default=policy_of(config).denies_requests)
     leaves = Leaves(link, results, datacenter=config.datacenter, wall=node.wall, watches=token_watches)
     leaves.registered = lambda: (service.row.name for service in local.services.values())
     proxies = _proxy_configs(config, local, leaves, results, tokens)
@@ -71,12 +72,7 @@ def build_agent(
     offline = OfflineState(config, link.contact, owner, sync, proxies) if data_dir(config) else None
     current_config = CurrentConfig(config)
     reload = Reload(local, current_config, read)
-    authorize = authorize_recent = None
-    if config.acl_enabled:
-        authorizers = AgentAuthorizers(link, config.acl_down_policy, token_watches.store)
-        authorize = with_recovery_token(authorizers, config.node_name, lambda: tokens.recovery)
-        authorize_recent = with_recovery_token(authorizers.recent, config.node_name, lambda: tokens.recovery)
-    envoys = Envoys(local, proxies, lambda: current_config.config, authorize)
+    envoys = Envoys(local, proxies, lambda: current_config.config)
     local.gateway_listeners = partial(gateway_listeners, envoys)
     agent = Agent(
         servers=link,
@@ -103,11 +99,11 @@ def build_agent(
             MEMBER_FORCE_LEAVE, {"name": node, "prune": prune}, caller=caller
         ),
         reload=lambda: lifetime.shielded("reload", reload()),
-        authorize=authorize,
-        authorize_recent=authorize_recent,
         sick_server=link.sick_server,
         contact=link.contact,
     )
+    access = AccessControl(agent, reload, lifetime.tasks)
+    link.on_connected.insert(0, lambda: access.connected(link.server_hello))
     return agent, reload
 
 
@@ -125,7 +121,6 @@ def _local_agent(node: OwnNode, link: ServerLink, results: Results) -> LocalAgen
         targets=Targets(config.check_targets),
         results=results,
         contact=link.contact,
-        has_acls=config.acl_enabled,
         sidecar_ports=(config.sidecar_min_port, config.sidecar_max_port),
         expose_ports=(config.expose_min_port, config.expose_max_port),
         socket_dirs=config.proxy_socket_dirs,
@@ -156,7 +151,6 @@ def _proxy_configs(config: Config, local: LocalAgent, leaves: Leaves, results: R
         results,
         datacenter=config.datacenter,
         bind_address=config.listen_address(),
-        default_allow=config.intentions_default_allow,
         counts_flows=config.ledger_mb > 0,
         tcp_engine=config.tcp_engine,
         replaces_forwarded=config.replace_forwarded_headers,

@@ -30,6 +30,7 @@ FILES = (
     DataFile("agent.lock", kind="lock"),
     DataFile("agent.sock", kind="socket"),
     DataFile("acl-tokens.json", is_essential=True),
+    DataFile("access-policy.*", kind="output"),
     DataFile("consul-agent.json", is_essential=True),
     DataFile("auto-encrypt.json"),
     DataFile("servers.json"),

@@ -35,6 +35,7 @@ from rostra.server.state.membership.cluster import (
     SetMemberStatus,
     SetVoter,
 )
+from rostra.wire.conventions.access_policy import OPEN, AccessPolicy
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound, Timeout
 from rostra.wire.feature_level import LEVEL, Hold, version_in
 from rostra.wire.methods.raft import RaftConfiguration, RaftMember, WaitingServer
@@ -145,9 +146,11 @@ class Roster:
         hint: Callable[[str, str, int], None],
         where: Callable[[Member], tuple[str, int]],
         introduce: Callable[[Members], None],
+        policy: AccessPolicy = OPEN,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._node = node
+        self._policy = policy
         self._serf_port = serf_port
         self._version = version
         self._serf_ports: dict[str, int] = {}  # by server id
@@ -240,6 +243,10 @@ class Roster:
         suffrage = args.get("suffrage")
         if suffrage not in (LEARNER, REPLICA):
             raise BadRequest(f"a server is admitted as {LEARNER} or {REPLICA}")
+        if missing := self._policy.missing_in(self._policy.after(peer.about)):
+            problem = f"{sender.name} would open the cluster: give it {' and '.join(missing)}, and restart it"
+            self._refused.warn("a server is not admitted", key=sender.name, reason=problem)
+            return problem
         now = self._now()
         self._forget_silent(now)
         old = self._waiting.get(sender.key_hash)

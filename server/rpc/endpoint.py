@@ -527,6 +527,7 @@ class Endpoint:
         self._take(connection, peer, self.dispatcher.handle_peer)
 
     async def _serve_bootstrap(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
+        peer.about = message
         self._take(connection, peer, self.dispatcher.handle_bootstrap)
 
     async def _serve_join(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:

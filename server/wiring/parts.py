@@ -53,7 +53,7 @@ from rostra.server.timeline.recorder import Recorder
 from rostra.server.wiring.host import Host
 from rostra.server.wiring.lifetime import EXIT_DAMAGED, Lifetime
 from rostra.wire.feature_level import Hold
-from rostra.wire.methods.status import ENFORCES_ACLS, ListedServer
+from rostra.wire.methods.status import ListedServer
 from rostra.wire.rpc import RpcClient, hello
 from rostra.wire.values.address import split_host_port
 
@@ -112,7 +112,7 @@ class Parts:
             "rpc_port": self._host.rpc_port,
             "serf_port": s.serf_port,
             TELLS_TIME: True,
-            ENFORCES_ACLS: s.acl_enabled,
+            **s.access_policy.hello_fields(),
             **self.node.level.hello_fields(),
         }
 
@@ -164,6 +164,7 @@ class Parts:
             node,
             serf_port=s.serf_port,
             version=s.version,
+            policy=s.access_policy,
             hello=self._host.bootstrap.hello,
             hint=self.peers.hint,
             where=self.peers.where,

@@ -8,10 +8,8 @@ import time
 import pytest
 
 from rostra.agent.cluster.caching import cache
-from rostra.agent.config import Config
 from rostra.agent.views.dns_source import CatalogSource
 from rostra.runtime.concurrency.backoff import Backoff
-from rostra.server.state.access.acl import DeleteToken
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.key_value.kv import GetKey
 from tests.support.acl_cluster import acl_cluster, manage
@@ -98,21 +96,6 @@ async def test_no_cached_read_shows_the_old_rows_after_a_revocation_at_any_agent
         await world.new_token()
         await revoke(world, world.api if number % 2 else world.other)
         assert await world.showing() == [], how
-
-
-@pytest.mark.parametrize("is_older_server", [False, True])
-async def test_agent_without_acls_checks_the_token_of_a_cached_read(world, monkeypatch, is_older_server):
-    monkeypatch.setattr(world.server.node.watches, "permissions_changed", lambda: None)
-    await world.new_token()
-    world.api = world.other  # it has cached nothing yet
-    world.api.agent.current_config.config = Config()
-    await world.showing()
-    if is_older_server:
-        world.api.agent.servers.server_hello.pop("acls", None)
-    await eventually(lambda: all(live.is_ready or live.error for live in world.api.agent.results._lives.values()))
-    assert await world.showing() == list(READS)
-    await world.server.node.own_write(DeleteToken(world.accessor))
-    assert await world.showing() == []
 
 
 @pytest.mark.smoke

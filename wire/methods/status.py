@@ -16,8 +16,6 @@ STATUS_PEERS = ReadMethod[NoArguments, Sequence[str]]("status.peers", OwnServer(
 SiteDefaults = TypedDict("SiteDefaults", {"acl_enabled": bool, "intentions_allow": bool})
 #: Return the default policies of the server's datacenter, which agents of other datacenters cannot know.
 SITE_DEFAULTS = ReadMethod[NoArguments, SiteDefaults]("status.defaults")
-#: The field of a server's hello that says whether it enforces ACLs. Older releases omit it.
-ENFORCES_ACLS = "acls"
 
 
 class ListedServer(TypedDict):

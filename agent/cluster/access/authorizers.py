@@ -44,7 +44,14 @@ class Known(NamedTuple):
 
 
 class AgentAuthorizers:
-    def __init__(self, servers: Servers, down_policy: str = "extend-cache", store: TokenStore | None = None) -> None:
+    def __init__(
+        self,
+        servers: Servers,
+        down_policy: str = "extend-cache",
+        store: TokenStore | None = None,
+        *,
+        denies_by_default: bool = False,
+    ) -> None:
         """`down_policy` applies while no server responds.
 
         "deny" denies every request and "allow" allows every request. Any other value uses the cached permissions, or
@@ -53,7 +60,7 @@ class AgentAuthorizers:
         self._servers = servers
         self._down_policy = down_policy
         self._store = store
-        self._resolver = TokenResolver(ASK_S)
+        self._resolver = TokenResolver(ASK_S, denies_by_default=denies_by_default)
         self._changes = TokenChanges()
         # token -> (its permissions, its hash, the version of `_changes` at which it was sent)
         self._known: LimitedMap[str, tuple[Known, int, int]] = LimitedMap(KNOWN_MAX)

@@ -28,10 +28,14 @@ def authorizer_of(rules: TokenRules, *policies: CompiledPolicy) -> PolicyAuthori
 
 
 class TokenResolver:
-    """Resolves tokens. Each request to a server may take `timeout_s`."""
+    """Resolves tokens. Each request to a server may take `timeout_s`.
 
-    def __init__(self, timeout_s: float) -> None:
+    With `denies_by_default`, a token gets only what its rules grant, even if the servers allow by default.
+    """
+
+    def __init__(self, timeout_s: float, *, denies_by_default: bool = False) -> None:
         self._timeout_s = timeout_s
+        self._denies_by_default = denies_by_default
         self._fetching = asyncio.Lock()
 
     async def resolve(self, servers: Servers, token: str) -> tuple[PolicyAuthorizer, TokenRules]:
@@ -57,4 +61,7 @@ class TokenResolver:
                     _in_use[digest_of(encoded)] = held[-1]
 
     async def _ask(self, servers: Servers, token: str, digest: str) -> TokenRules:
-        return await servers.call(ACL_RESOLVE, {"policy": digest}, caller=Caller(token), timeout_s=self._timeout_s)
+        rules = await servers.call(ACL_RESOLVE, {"policy": digest}, caller=Caller(token), timeout_s=self._timeout_s)
+        if self._denies_by_default:
+            rules["default_allow"] = False
+        return rules

@@ -85,6 +85,8 @@ class TokenState(NamedTuple):
 
 
 UNKNOWN_TOKEN = TokenState(_NOTHING, "", exists=False)
+#: The state of every token while ACLs are off.
+UNRESTRICTED = TokenState(PolicyAuthorizer(default_allow=True), "")
 Listener = Callable[[TokenState], None]
 
 
@@ -137,15 +139,15 @@ class _Watched:
 class TokenWatches:
     """The watches that report changes to the ACL tokens in use, one for each token.
 
-    If ACLs are off, `servers` is None, and nothing is watched until `enable` is called.
+    While ACLs are off, `servers` is None, and nothing is watched.
     """
 
-    def __init__(self, servers: Servers | None = None) -> None:
+    def __init__(self, servers: Servers | None = None, *, denies_by_default: bool = False) -> None:
         self._servers = servers
         self.store: TokenStore | None = None
         self._watched: dict[str, _Watched] = {}
         self._lingering: OrderedDict[str, asyncio.TimerHandle] = OrderedDict()  # without subscribers; oldest first
-        self._resolver = TokenResolver(ASK_S)
+        self._resolver = TokenResolver(ASK_S, denies_by_default=denies_by_default)
         self._tasks = Tasks("agent.tokens")
 
     def __len__(self) -> int:
@@ -154,15 +156,20 @@ class TokenWatches:
     async def stop(self) -> None:
         await self._tasks.stop()
 
-    def enable(self, servers: Servers) -> None:
-        """Start watching tokens, even if this agent's configuration has ACLs off.
-
-        Call this when the servers have refused a token, which shows that they enforce ACLs.
-        """
-        if self._servers is None:
-            self._servers = servers
-            for token, watched in self._watched.items():
+    def use(self, servers: Servers | None) -> None:
+        """Start watching the tokens because ACLs are on, or pass None because they are off."""
+        if servers is self._servers:
+            return
+        self._servers = servers
+        for token, watched in list(self._watched.items()):
+            if servers is not None:
+                watched.state = self.store.recall(token) if self.store else None
                 self._start(token, watched)
+            elif watched.task is not None:
+                watched.task.cancel()
+                watched.task = None
+                watched.publish(UNRESTRICTED)
+                watched.state = None
 
     def state(self, token: str) -> TokenState | None:
         """Return the latest state of a followed token, or None if the servers have not reported one."""

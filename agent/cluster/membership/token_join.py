@@ -2,8 +2,8 @@
 
 Both sides authenticate in the TLS handshake: the node's certificate proves that it holds the join token, and the
 server's certificate proves that it belongs to the cluster. The node then receives a certificate from the cluster CA,
-the list of servers and an agent token. It accepts them from a server whose key the token lists, or which proves that
-it holds the CA's key (`runtime/tls/server_proof.py`).
+the list of servers, their access policy and an agent token. It accepts them from a server whose key the token lists,
+or which proves that it holds the CA's key (`runtime/tls/server_proof.py`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import time
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rostra import __version__
 from rostra.agent.cluster.access.tokens import keep_agent_token
@@ -24,10 +24,12 @@ from rostra.agent.cluster.connection.saved_servers import FILE_NAME
 from rostra.agent.cluster.membership.join import parse_address, resolve_host
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.storage.files import write_durably
+from rostra.runtime.storage.stored_policy import write_policy
 from rostra.runtime.tls.contexts import explain, peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.join_token import JoinToken
 from rostra.runtime.tls.server_proof import is_server_proof
+from rostra.wire.conventions.access_policy import OPEN, AccessPolicy
 from rostra.wire.errors import BadRequest, NoLeader, Timeout
 from rostra.wire.rpc import RpcClient, check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
@@ -41,6 +43,11 @@ REACH_S = 3.0
 OTHERS_MAX = 16
 #: Pauses before the next attempts: a server may not have heard of a new token yet, or be electing a leader.
 AGAIN_AFTER_S = (0.1, 0.3, 1.0)
+
+
+class _Admission(NamedTuple):
+    answer: dict[str, Any]
+    policy: AccessPolicy
 
 
 async def join(
@@ -78,12 +85,12 @@ async def join(
             async for server in servers:
                 is_any_open = True
                 try:
-                    answer = await _ask(server, token, identity, about)
+                    admission = await _ask(server, token, identity, about)
                 except (NoLeader, Timeout) as e:
                     reasons[server] = e.message
                     continue
-                await asyncio.to_thread(_install, identity, data_dir, answer)
-                return answer
+                await asyncio.to_thread(_install, identity, data_dir, *admission)
+                return admission.answer
         if not is_any_open and time.monotonic() - began >= REACH_S:
             break
     told = "; ".join(f"{server}: {reason}" for server, reason in reasons.items())
@@ -123,7 +130,7 @@ async def _open_ports(places: Sequence[str], reasons: dict[str, str]) -> AsyncGe
 
 
 @retried_from_routed_address
-async def _ask(server: str, token: JoinToken, identity: NodeIdentity, about: dict[str, str]) -> dict[str, Any]:
+async def _ask(server: str, token: JoinToken, identity: NodeIdentity, about: dict[str, str]) -> _Admission:
     host, port = split_host_port(server)
     connection = FrameConnection()
     first = connection.first_frame()
@@ -131,7 +138,8 @@ async def _ask(server: str, token: JoinToken, identity: NodeIdentity, about: dic
         async with asyncio.timeout(ASK_S):
             shown = peer_key_hash(await connection.dial(host, int(port), identity.client_context()))
             connection.send(hello("join", **about))
-            client = RpcClient(connection, check_hello(await first))
+            greeting = check_hello(await first)
+            client = RpcClient(connection, greeting)
             connection.on_frame = client.on_frame
             connection.on_lost = client.on_lost
             answer = await client.call("join")
@@ -149,7 +157,7 @@ async def _ask(server: str, token: JoinToken, identity: NodeIdentity, about: dic
         raise NoLeader(
             "the join token does not list this node, and it did not prove to be a server: create a new token"
         )
-    return answer
+    return _Admission(answer, OPEN.after(greeting))
 
 
 def _why(error: BaseException) -> str:
@@ -160,8 +168,9 @@ def _why(error: BaseException) -> str:
     return explain(error)
 
 
-def _install(identity: NodeIdentity, data_dir: Path, answer: dict[str, Any]) -> None:
+def _install(identity: NodeIdentity, data_dir: Path, answer: dict[str, Any], policy: AccessPolicy) -> None:
     try:
+        write_policy(data_dir, policy)
         servers = [{k: one[k] for k in ("host", "port", "key_hash")} for one in answer["servers"]]
         write_durably(data_dir / FILE_NAME, json.dumps(servers).encode())
         if answer.get("token"):

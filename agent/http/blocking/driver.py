@@ -274,6 +274,6 @@ def _fast_read(reads: Reads) -> FastRead | None:
         plain = (reads.request, reads.route, reads.plain) if reads.plain else None
         return FastRead(result.rows, options.mode, plain)
     if isinstance(result.rows, Live) and not isinstance(reads.source, Peer):  # a peer's watch does not report its age
-        has_acls = reads.agent.may_have_acls and not options.is_public
+        has_acls = reads.agent.config.acl_enabled and not options.is_public
         return FastRead(Moment(result.rows, has_acls=has_acls), "rights" if has_acls else None)
     return None

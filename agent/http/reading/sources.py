@@ -282,7 +282,7 @@ async def choose_watch(
         return await _watch_of_blocking_query(read, stage, token, options) if is_only_read else None
     if not options.cached:
         return None
-    has_acls = source.agent.may_have_acls and not options.is_public
+    has_acls = source.agent.config.acl_enabled and not options.is_public
     watch = await source.results.cached(read.query, token=token, has_acls=has_acls)
     if watch is None or watch.age_s > options.age_s_max:
         return None
@@ -344,7 +344,7 @@ async def _trusted_remote_watch(read: Dependency, token: str, options: ReadOptio
     source = read.source
     with suppress(RostraError):  # the fetch that follows reports the error, if it persists
         await source.results.live(read.query, token=token).ready(options.wait_s)
-    watch = await source.results.cached(read.query, token=token, has_acls=source.agent.may_have_acls)
+    watch = await source.results.cached(read.query, token=token, has_acls=source.agent.config.acl_enabled)
     return watch if watch is not None and watch.is_current else None
 
 

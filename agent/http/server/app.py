@@ -447,13 +447,17 @@ class HttpServer:
         await check_permissions(request, agent, may)
         if self._offline_reads and route.path in STORED_PATHS and route.method == "GET" and agent is self._agent:
             return await self._offline_reads.serve(request, route)
-        if agent.authorize is None or may in (at_servers, anybody, owner):
+        if may in (at_servers, anybody, owner):
             return await run_handler(request, route, agent)
-        work = work_queue()
-        waits = work.waits
-        response = await (blocking_answer if request.blocks else run_handler)(request, route, agent)
-        is_sliced = route.method == "GET" and work.waits != waits
-        while is_sliced or request.may_block:
+        if agent.authorize is None:
+            response = await run_handler(request, route, agent)
+            has_waited = agent.authorize is not None  # for a server, which has turned ACLs on
+        else:
+            work = work_queue()
+            waits = work.waits
+            response = await (blocking_answer if request.blocks else run_handler)(request, route, agent)
+            has_waited = work.waits != waits
+        while (has_waited and route.method == "GET") or request.may_block:
             judged = request.can
             await check_permissions(request, agent, may)
             if request.can == judged:

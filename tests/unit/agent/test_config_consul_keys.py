@@ -30,7 +30,6 @@ def test_acl_datacenter_enables_acls():
     ("text", "said"),
     [
         ('acl_datacenter = "dc1" acl { enabled = false }', "acl_datacenter: ACLs stay disabled"),
-        ('acl_default_policy = "deny"', "acl_default_policy: nothing is denied until acl.enabled is true"),
         ('primary_datacenter = "dc 2"', "primary_datacenter: must be the name of a datacenter"),
     ],
 )
@@ -39,12 +38,8 @@ def test_acl_settings_that_do_less_than_they_seem_get_a_warning(text, said):
     assert said in concern
 
 
-def test_auto_config_without_acl_settings_does_not_start():
-    automatic = "auto_config { enabled = true }"
-    for acl in ("", "acl { enabled = true }", 'acl_datacenter = "dc1"', 'acl { default_policy = "deny" }'):
-        assert "start without access control" in error_of(f"{automatic} {acl}")
-    for acl in ('acl { enabled = true default_policy = "deny" }', "acl { enabled = false }"):
-        assert "auto_config.enabled" in of(f"{automatic} {acl}").concerns[0]
+def test_auto_config_is_reported_as_unsupported():
+    assert "auto_config.enabled" in of("auto_config { enabled = true }").concerns[0]
     assert of("auto_config { enabled = false }").concerns == ()
 
 
@@ -286,7 +281,6 @@ def test_allowed_networks_without_the_nodes_own_address_get_a_warning():
         ('segment = "a"', HEALTHY),
         ("ui = true ui_config { enabled = false }", HEALTHY),
         ('dns_config { recursor_timeout = "60s" }', HEALTHY),
-        ('acl { default_policy = "deny" }', FAULT),
         ("ports { grpc = 8502 } tls { grpc { verify_incoming = true } }", FAULT),
     ],
 )

@@ -147,12 +147,11 @@ async def test_tokens_past_the_limit_are_reported_and_replace_none_in_use(tmp_pa
         assert keys_for(host, ALL, "a")
 
 
-@pytest.mark.parametrize("has_acls", [False, True])
-async def test_an_agent_without_acls_stores_only_if_the_servers_have_none(tmp_path, servers, has_acls):
-    servers.replies["status.defaults"] = {"acl_enabled": has_acls}
+async def test_stored_reads_need_a_known_token_once_the_servers_turn_acls_on(tmp_path, servers):
     async with running(tmp_path, servers, offline_http=True) as host:
-        await eventually(lambda: "enforce ACLs" in problems() or keys_for(host, ServiceNames(), "any") is not None)
-        assert (keys_for(host, ServiceNames(), "any") is None) == has_acls
+        await eventually(lambda: keys_for(host, ServiceNames(), "any") is not None)
+        host.offline.use_acls(True)
+        assert keys_for(host, ServiceNames(), "any") is None
 
 
 async def test_stored_state_follows_the_phase_of_the_contact(tmp_path, servers):

@@ -138,12 +138,13 @@ async def world(*, has_acls: bool = True) -> AsyncIterator[World]:
             await stop()
 
 
-@pytest.mark.parametrize("has_acls", [True, False], ids=["", "agent-without-acls"])
+@pytest.mark.parametrize("has_acls", [True, False], ids=["", "acls-turned-on-later"])
 @pytest.mark.parametrize(("left", "reason"), [LOSSES[0], LOSSES[2]], ids=["deleted", "narrowed"])
 async def test_a_refused_proxy_is_closed_and_reopens_with_the_intentions_written_meanwhile(left, reason, has_acls):
     async with world(has_acls=has_acls) as w:
         await w.register()
         served = await w.proxies.wait(PROXY)
+        w.watches.use(w.servers)
         waiting = asyncio.create_task(w.proxies.wait(PROXY, served.hash, 600.0))
         w.servers.set("first-secret", left)
         with pytest.raises(Denied):
