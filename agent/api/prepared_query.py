@@ -220,7 +220,8 @@ async def execute(request: Request, agent: Agent) -> Response:
         return chooses(row)
 
     filters = (query.only_passing, query.tags, query.ignore_check_ids, query.node_meta, query.service_meta)
-    view = view_for(query_selection(query.tags), _INSTANCES, repr(filters), keep=keep)
+    selection = query_selection(query.tags, by_metadata=bool(query.node_meta or query.service_meta))
+    view = view_for(selection, _INSTANCES, repr(filters), keep=keep)
     own = SiteRead(agent.datacenter, reads.source, result, link_problem(agent.datacenters, agent.datacenter))
     tried = [await _select(own, instances, view)]
     if not (tried[0].body and own.is_current):

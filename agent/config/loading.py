@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rostra.agent.config.ignored import IGNORED_BY_NAME, UNUSED, UNUSED_FLAGS, UNUSED_SWITCHES
 from rostra.agent.config.problems import BAD, ConfigErrors, Given, LoadState, describe, is_hidden_or_backup
+from rostra.agent.config.protections import refuse_missing_protections
 from rostra.agent.config.rules import settle, settle_definitions
 from rostra.agent.config.secret_sources import resolve, resolve_blocks, resolve_headers
 from rostra.agent.config.tls import GRPC, HTTPS
@@ -205,6 +206,7 @@ class Loading(LoadState):
             self.unreadable(f"{e.file}:{e.line}:{e.column}", e.message)
             return
         for container, key in document.repeated:
+            self.texts_with_repeats[name] = text
             self.warnings.append(f"{document.where(container, key)}: {key}: given more than once; the last one applies")
         self.take_settings(document, document.value, _tree(), "")
 
@@ -304,6 +306,7 @@ class Loading(LoadState):
         for name, default in DEFAULTS.items():
             values.setdefault(name, default)
         settle(self)
+        refuse_missing_protections(self)
         needs_restart = self.keep_running(running) if running is not None else ()
         settle_definitions(self)
         if self.problems:
@@ -497,7 +500,9 @@ def files_in(found: LoadState, directory: str, *, has_format: bool) -> list[str]
                 found.unreadable("", f"cannot read the configuration file {path}: {reason}")
             else:
                 files.append(path)
-        elif name.lower().rstrip().endswith(SUFFIXES):
+            continue
+        found.skipped_files.append(path)
+        if name.lower().rstrip().endswith(SUFFIXES):
             found.exposure(path, "", "skipped: the name must end in .hcl or .json, in lower case")
         elif not _is_from_init(path):
             skipped.append(f"{name}/" if os.path.isdir(path) else name)

@@ -52,7 +52,6 @@ def settle(found: LoadState) -> None:
     _settle_joins(found, "retry_join", "join_sources")
     _settle_federation(found)
     settle_access(found)
-    _settle_staleness(found)
     _settle_rest(found)
     _settle_drain_timeout(found)
     check_reconnect_timeouts(found)
@@ -296,17 +295,6 @@ def _settle_recursor(found: LoadState, recursor: str, wait_until: float) -> list
     elif any(_is_own_dns(one, found.values["dns_addrs"], found.values["dns_port"]) for one in addresses):
         found.reject_setting("recursors", f'"{recursor}" is this agent\'s own DNS: name an upstream DNS server')
     return addresses
-
-
-def _settle_staleness(found: LoadState) -> None:
-    message = (
-        "it limits only the stored state of offline_start: a running agent keeps answering for the names in use"
-        " while no server is reachable; alert on the metric `dns.age_seconds`"
-    )
-    if not found.values["dns_allow_stale"]:
-        found.concern(*found.origin("dns_allow_stale"), message)
-    if 0 < found.values["dns_max_stale_s"] < DEFAULTS["dns_max_stale_s"]:
-        found.concern(*found.origin("dns_max_stale_s"), message)
 
 
 def _refuse_shared_ports(found: LoadState) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.config.problems import LoadState
+from rostra.agent.config.upgrade import refuse_if_new
 from rostra.agent.definitions.values import Secret
 from rostra.wire.values.address import SANS_MAX, is_address, is_dns_name
 
@@ -106,16 +107,18 @@ def _settle_auto_encrypt(found: LoadState) -> None:
 
 
 def _check_plain_grpc(found: LoadState) -> None:
-    """Warn if the configuration seems to expect TLS on the plaintext port `ports.grpc`. Consul served TLS on that port
+    """Report a configuration that seems to expect TLS on the plaintext port `ports.grpc`. Consul served TLS on that port
     before version 1.14.
     """
     of_grpc = [given for key, given in sorted(found.given.items()) if key.startswith("tls.grpc.") and given.value]
     inherits_certificate = found.values["grpc_cert_file"] and found.origin("grpc_cert_file")[1] != "tls.https.cert_file"
-    if of_grpc:
-        found.exposure(
-            of_grpc[0].where, "tls.grpc", "it applies to ports.grpc_tls, which is off; ports.grpc has no TLS"
-        )
-    elif inherits_certificate and "grpc_port" in found.origins and "grpc_tls_port" not in found.origins:
+    is_unconfirmed = "grpc_port" in found.origins and "grpc_tls_port" not in found.origins
+    unapplied = "it applies to ports.grpc_tls, which is off; ports.grpc has no TLS"
+    if of_grpc and is_unconfirmed and not found.values["server"]:  # Consul's servers turn ports.grpc_tls on themselves
+        refuse_if_new(found, of_grpc[0].where, "tls.grpc", f"{unapplied}: use ports.grpc_tls, or set that to -1")
+    elif of_grpc:
+        found.exposure(of_grpc[0].where, "tls.grpc", unapplied)
+    elif inherits_certificate and is_unconfirmed:
         found.concern(
             *found.origin("grpc_port"),
             "this port has no TLS, although a certificate is set: use ports.grpc_tls, or set that to -1 to confirm",

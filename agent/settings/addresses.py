@@ -99,5 +99,4 @@ ADDRESS = _templated(values.ADDRESS, only_one=True)
 ADDRESSES = _templated(values.ADDRESSES)
 #: Loopback and not `client_addr`, which may be wider than what the template selects.
 LISTEN_ADDRESSES = _with_fallback(ADDRESSES, ("127.0.0.1",), "this port listens on 127.0.0.1 only")
-JOIN_ADDRESS = ADDRESS
 HOSTS = list_of(expand_hosts)

@@ -36,7 +36,7 @@ from rostra.agent.definitions.values import (
     one_of,
     shaped,
 )
-from rostra.agent.settings.addresses import ADDRESS, ADDRESSES, HOSTS, JOIN_ADDRESS, LISTEN_ADDRESSES, advertised
+from rostra.agent.settings.addresses import ADDRESS, ADDRESSES, HOSTS, LISTEN_ADDRESSES, advertised
 from rostra.agent.settings.joins import RETRY_JOINS, START_JOINS, JoinSource
 from rostra.agent.settings.tolerant import (
     ALLOWED_NETWORKS,
@@ -213,7 +213,7 @@ class Config:
     server_port: int = setting(8300, PORT, "ports.server", "server-port", "Port for server RPC and Raft.")
     join_port: int = setting(8301, PORT, "ports.serf_lan", "serf-lan-port",
         "Port on which agents accept health probes and joins. -dev does not listen on it.")
-    join_addr: str = setting("", JOIN_ADDRESS, "serf_lan", "serf-lan-bind",
+    join_addr: str = setting("", ADDRESS, "serf_lan", "serf-lan-bind",
         "Address to bind -serf-lan-port to. Default: -bind.")
     node_networks: tuple[str, ...] = setting((), ONE_OR_MORE, "serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs",
         "Networks (CIDR) from which other nodes may connect to the join port and the server port. Repeatable.")
@@ -400,9 +400,9 @@ class Config:
     dns_service_ttl_s: dict[str, float] = reloadable({}, DURATIONS, "dns_config.service_ttl", "",
         "TTL of service answers, by name or prefix*.")
     dns_allow_stale: bool = setting(True, QUOTABLE_SWITCH, "dns_config.allow_stale", "",
-        "Allow DNS answers from the state that offline_start stores.")
+        "Let DNS answer from the last known data while no server is reachable.")
     dns_max_stale_s: float = setting(87600 * 3600.0, DURATION, "dns_config.max_stale", "",
-        "Maximum age of the stored state that DNS answers from.")
+        "Maximum age of the data that DNS answers from.")
     dns_only_passing: bool = reloadable(False, SWITCH, "dns_config.only_passing", "",
         "Leave instances with warnings out of DNS.")
     dns_enable_truncate: bool = reloadable(False, SWITCH, "dns_config.enable_truncate", "",

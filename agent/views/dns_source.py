@@ -9,6 +9,7 @@ block the event loop. Each linked datacenter has the same watches, on its own ca
 from __future__ import annotations
 
 import ipaddress
+import math
 import random
 import socket
 from bisect import bisect_left, insort
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
+from rostra.agent.cluster.contact import HOLD_S
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.sites.datacenters import Datacenters, Site
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
@@ -78,7 +80,14 @@ def dns_config(config: Config) -> DnsConfig:
         trusted_networks=config.dns_trusted_networks,
         rate_limit=config.dns_rate_limit,
         truncation_flag="always" if config.dns_enable_truncate else "size",
+        stale_s_max=dns_stale_s_max(config),
     )
+
+
+def dns_stale_s_max(config: Config) -> float:
+    """Return the age of data up to which DNS answers. It is never so low that an election fails a query."""
+    asked_s = (config.dns_max_stale_s or math.inf) if config.dns_allow_stale else 0.0
+    return max(asked_s, HOLD_S)
 
 
 class CatalogSource:

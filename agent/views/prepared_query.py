@@ -253,10 +253,10 @@ def chooser(query: QueryRow) -> Callable[[Row], bool]:
     node_meta = (query.node_meta or {}).items()
     service_meta = (query.service_meta or {}).items()
     ignored = query.ignore_check_ids or ()
-    selection = query_selection(tags)
+    selection = query_selection(tags, by_metadata=bool(node_meta or service_meta))
 
     def chooses(row: Row) -> bool:
-        node, service, checks = seen_by(selection, row) if tags else row
+        node, service, checks = seen_by(selection, row)
         found = {tag.lower() for tag in service[_TAGS]} if tags else wanted
         return (
             all(serves(check[_STATUS], query.only_passing) or check[_CHECK_ID] in ignored for check in checks)

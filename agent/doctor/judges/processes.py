@@ -13,7 +13,6 @@ from rostra.agent.doctor.facts import (
 )
 from rostra.agent.doctor.judges.verdict import (
     CLIENTS_SHOWN_MAX,
-    NAMED_MAX,
     NO_AGENT,
     NotRun,
     Problem,
@@ -189,7 +188,7 @@ def envoy(facts: Facts) -> Verdict:
 
 def envoy_notes(facts: Facts) -> list[str]:
     versions = facts.api.envoy_versions if facts.api else ()
-    return [*filter(None, map(missing_fixes, versions)), *_gateway_notes(facts)]
+    return list(filter(None, map(missing_fixes, versions)))
 
 
 def refused_traffic(facts: Facts) -> Verdict:
@@ -205,17 +204,6 @@ def refused_traffic(facts: Facts) -> Verdict:
 def proxy_warnings(facts: Facts) -> list[str]:
     traffic = facts.api.traffic if facts.api else ()
     return [f"{found}. Fix: {fix}" for found, fix, is_refusal in traffic if not is_refusal]
-
-
-def _gateway_notes(facts: Facts) -> list[str]:
-    api = facts.api
-    if not (api and api.gateways and facts.config) or api.is_config_unknown or facts.config.replace_forwarded_headers:
-        return []
-    return [
-        f"clients of this host's gateways ({', '.join(api.gateways[:NAMED_MAX])}) can forge X-Forwarded-* headers."
-        " Set `proxy { replace_forwarded_headers = true }` (Ansible: in rostra_config) and restart the agent;"
-        " a gateway behind an HTTP load balancer first needs envoy_gateway_trusted_hops"
-    ]
 
 
 def parts(facts: Facts) -> Verdict:

@@ -317,11 +317,3 @@ def test_own_stopped_server_is_not_blamed_on_a_test_that_passed() -> None:
     facts = replace(WELL, server_process=None, servers=(own, S2, S3), joins={"10.0.0.1": "refused"})
     assert "server-ports" not in faults(facts)
     assert skip_reasons(facts)["join-addresses"] == "a server is unreachable"
-
-
-def test_replacing_forwarded_headers_is_only_suggested_and_only_on_a_host_with_a_gateway() -> None:
-    upgraded = replace(WELL, api=api(gateways=("edge",)))
-    assert faults(upgraded) == {}
-    assert "replace_forwarded_headers = true" in str(examine(upgraded))
-    for facts in (WELL, replace(upgraded, config=replace(CONFIG, replace_forwarded_headers=True))):
-        assert "replace_forwarded_headers" not in str(examine(facts))
