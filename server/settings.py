@@ -51,6 +51,10 @@ class ServerSettings:
     mesh_enabled: bool = True
     peering_enabled: bool = True
     allow_auto_encrypt: bool = False
+    required_ca_file: str = ""  # with this or the next, a newcomer needs a certificate besides the shared secret
+    required_ca_path: str = ""
+    cert_file: str = ""  # this server's own such certificate
+    key_file: str = ""
     node_networks: tuple[str, ...] = ()  # CIDRs from which nodes may connect; empty allows all
     wan_networks: tuple[str, ...] = ()  # the same for servers of other datacenters
     links_through_gateways: bool = False  # `connect.enable_mesh_gateway_wan_federation`

@@ -67,9 +67,9 @@ def _in_tls(blocks: str, keys: str) -> str:
 IGNORED: tuple[Ignored, ...] = (
     # TLS and encryption
     harmless(
-        "verify_outgoing verify_server_hostname verify_incoming_rpc server_name "
+        "verify_outgoing verify_server_hostname server_name "
         + _in_tls("defaults https grpc internal_rpc", "verify_outgoing verify_server_hostname") + " "
-        + _in_tls("internal_rpc", "verify_incoming tls_min_version")
+        + _in_tls("internal_rpc", "tls_min_version")
         + " tls.internal_rpc.tls_cipher_suites",
         "nodes always use mutual TLS 1.3 with certificates of the cluster's own CA, and verify a server by its key"),
     harmless(_in_tls("defaults https grpc internal_rpc", "use_auto_cert"),

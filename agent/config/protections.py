@@ -27,6 +27,7 @@ RESTRICTIONS = (
     "token_management",
     "https_verify",
     "grpc_verify",
+    "rpc_verify",
     "node_networks",
     "wan_networks",
     "allow_write_http_from",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from rostra.agent.config.problems import LoadState
 from rostra.agent.config.upgrade import refuse_if_new
 from rostra.agent.definitions.values import Secret
+from rostra.agent.settings.table import SETTINGS
 from rostra.wire.values.address import SANS_MAX, is_address, is_dns_name
 
 if TYPE_CHECKING:
@@ -49,6 +50,7 @@ def settle_tls(found: LoadState) -> None:
             _check(found, listener)
     if v["grpc_port"] >= 0 and v["grpc_tls_port"] < 0:
         _check_plain_grpc(found)
+    _settle_rpc_verify(found)
     _settle_check_tls(found)
     _settle_auto_encrypt(found)
     general = found.given.get("verify_incoming")
@@ -64,6 +66,24 @@ def settle_tls(found: LoadState) -> None:
         )
 
 
+def _settle_rpc_verify(found: LoadState) -> None:
+    """Keep `rpc_verify` only where it has an effect. As in Consul, `auto_encrypt` needs no certificate."""
+    v = found.values
+    is_inherited = found.origin("rpc_verify")[1] in SETTINGS["rpc_verify"].inherits
+    has_ca = v["check_ca_file"] or v["check_ca_path"]
+    if not v["server"] or not v["encrypt"].reveal() or v["allow_auto_encrypt"] or (is_inherited and not has_ca):
+        v["rpc_verify"] = False
+    elif v["rpc_verify"] and not has_ca:
+        found.reject_setting("rpc_verify", "it needs the CA of the nodes' certificates: give ca_file or ca_path")
+    elif v["rpc_verify"]:
+        from rostra.runtime.tls.contexts import HttpsFiles
+
+        try:
+            HttpsFiles("", "", v["check_ca_file"], True, v["check_ca_path"]).anchors()
+        except ValueError as e:
+            _complain_once(found, "check_ca_file" if v["check_ca_file"] else "check_ca_path", str(e))
+
+
 def _settle_check_tls(found: LoadState) -> None:
     """Read the certificate, key and CA files that health checks use if `check_tls` is set.
 
@@ -71,7 +91,6 @@ def _settle_check_tls(found: LoadState) -> None:
     """
     v = found.values
     if not v["check_tls"]:
-        found.unused |= {key: None for key in found.given if key.startswith("tls.internal_rpc.")}
         return
     from rostra.runtime.parsing import inputs
     from rostra.runtime.tls.contexts import HttpsFiles
@@ -107,9 +126,7 @@ def _settle_auto_encrypt(found: LoadState) -> None:
 
 
 def _check_plain_grpc(found: LoadState) -> None:
-    """Report a configuration that seems to expect TLS on the plaintext port `ports.grpc`. Consul served TLS on that port
-    before version 1.14.
-    """
+    """Report a configuration that seems to expect TLS on `ports.grpc`, as Consul served it before version 1.14."""
     of_grpc = [given for key, given in sorted(found.given.items()) if key.startswith("tls.grpc.") and given.value]
     inherits_certificate = found.values["grpc_cert_file"] and found.origin("grpc_cert_file")[1] != "tls.https.cert_file"
     is_unconfirmed = "grpc_port" in found.origins and "grpc_tls_port" not in found.origins

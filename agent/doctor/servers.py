@@ -167,9 +167,10 @@ async def _ask_all(
         # An agent that distrusts this node names no servers. Join addresses are usually servers, so try those.
         guesses = [] if known else [host_port(parse_address(one)[0], config.server_port) for one in others]
     places = list(dict.fromkeys([*known, *guesses]))
-    about = {"datacenter": config.datacenter, "version": __version__, "serf_port": config.join_port}
+    about: dict[str, object] = {"datacenter": config.datacenter, "version": __version__, "serf_port": config.join_port}
     if config.advertise_addr:
         about["address"] = config.advertise_addr
+    about |= await identity.ca_proof(config.check_cert_file, config.check_key_file)
     answers = await asyncio.gather(*(_check_admission(one, identity, about) for one in places[:SERVERS_MAX]))
     if token is not None:
         listed = [answer for answer in answers if answer.address in known]

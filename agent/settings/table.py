@@ -277,8 +277,11 @@ class Config:
         "On a server: sign auto_encrypt certificates.")
     check_tls: bool = reloadable(False, QUOTABLE_SWITCH, "enable_agent_tls_for_checks", "",
         "Health checks present the tls.internal_rpc certificate, and also trust its CAs.")
+    rpc_verify: bool = setting(False, QUOTABLE_SWITCH, "tls.internal_rpc.verify_incoming verify_incoming_rpc", "",
+        "On a server: a node that enrolls with encrypt also needs a certificate of the tls.internal_rpc CAs.",
+        inherits="tls.defaults.verify_incoming verify_incoming")
     check_cert_file: str = reloadable("", TEXT, "tls.internal_rpc.cert_file", "",
-        "Client certificate of health checks.",
+        "Client certificate of health checks, and for enrollment at servers with verify_incoming_rpc.",
         inherits="tls.defaults.cert_file cert_file")
     check_key_file: str = reloadable("", TEXT, "tls.internal_rpc.key_file", "", "Private key of that certificate.",
         inherits="tls.defaults.key_file key_file")

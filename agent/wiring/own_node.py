@@ -66,6 +66,12 @@ class OwnNode:
         assert self.identity is not None
         return self.identity.client_context()
 
+    async def ca_proof(self) -> dict[str, object]:
+        """Return the fields of a hello that a node needs in order to enrol at servers with `verify_incoming_rpc`."""
+        if self.identity is None or self.identity.is_enrolled:
+            return {}
+        return await self.identity.ca_proof(self.config.check_cert_file, self.config.check_key_file)
+
     def certificate_expires_in_s(self) -> float | None:
         """Return the seconds until the node certificate expires, or None if there is none."""
         if self.identity is None:

@@ -292,6 +292,7 @@ class Connection:
                 "is_new": not self.link.reconnects,
                 "has_server_process": self._node.is_server,
             },
+            proof=self._node.ca_proof,
             key_of=server_key_hash,
             spawn=self._lifetime.spawn,
             contact=Contact(

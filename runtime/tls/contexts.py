@@ -601,11 +601,16 @@ def peer_join_token(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> str:
     The ID is read from the root of the chain that OpenSSL verified. The issuer name in the peer's certificate is
     unreliable, because OpenSSL ignores case and spaces when it matches that name.
     """
-    chain = ssl_object._sslobj.get_verified_chain() if ssl_object is not None else None  # type: ignore[union-attr]
+    chain = _verified_chain(ssl_object)
     if not chain:
         return ""
     names = [value for part in chain[-1].get_info()["subject"] for key, value in part if key == "commonName"]
     return names[0].removeprefix(JOIN_NAME) if len(names) == 1 and names[0].startswith(JOIN_NAME) else ""
+
+
+def peer_issuer_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
+    """Return the public key (DER) of the CA that issued the peer's verified certificate."""
+    return public_key_of(_verified_chain(ssl_object)[:2][-1].public_bytes(_ENCODING_DER))
 
 
 def peer_ca_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
@@ -614,8 +619,12 @@ def peer_ca_key(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> bytes:
     Such a CA is trusted only indirectly: the enrolment CA, which is derived from the cluster secret, has signed it.
     Return b"" if this node trusts the issuing CA directly, or if the peer has no verified certificate.
     """
-    chain = ssl_object._sslobj.get_verified_chain() if ssl_object is not None else None  # type: ignore[union-attr]
+    chain = _verified_chain(ssl_object)
     return public_key_of(chain[1].public_bytes(_ENCODING_DER)) if chain and len(chain) > 2 else b""
+
+
+def _verified_chain(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> Any:
+    return ssl_object._sslobj.get_verified_chain() if ssl_object is not None else None  # type: ignore[union-attr]
 
 
 def explain(error: BaseException) -> str:

@@ -18,6 +18,7 @@ a server can open its state and renew it.
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import hashlib
 import json
@@ -211,6 +212,14 @@ class NodeIdentity:
     def public_key(self) -> bytes:
         """The node's public key as DER. A server uses it to issue its own node certificate."""
         return public_key_der(_node_key(self.key_path))
+
+    async def ca_proof(self, cert_file: str, key_file: str) -> dict[str, object]:
+        """Return the fields of a hello which prove that this node holds that certificate: see `ca_proof.py`."""
+        if not cert_file:
+            return {}
+        from rostra.runtime.tls.ca_proof import proof_fields
+
+        return await asyncio.to_thread(proof_fields, cert_file, key_file, self.key_hash)
 
     def server_context(self) -> ssl.SSLContext:
         """Return the shared context for listeners, which follows changes of the identity."""

@@ -87,6 +87,8 @@ FAREWELL_S = 2.0
 REPLAY_WAIT_S = 7.0
 #: The limit on connections per node. It needs its current one, perhaps a stale one, and a few for bootstrap.
 CONNECTIONS_OF_A_NODE_MAX = 8
+#: The protocols that a peer may use with nothing but the shared secret. All others need a known key or a token.
+_OF_NEWCOMERS = ("rpc", "bootstrap", "knock", "link-join")
 #: Prefixes of the reasons for which `FrameConnection` and `Served` close a misbehaving peer's connection.
 _VIOLATIONS = ("frame of", "malformed", "peer does not read", "silent", "too many")
 
@@ -123,6 +125,7 @@ class Endpoint:
         enrol: Callable[[Peer], Awaitable[None]],
         refusal: Callable[[Peer], Awaitable[str]] = lambda peer: asyncio.sleep(0, ""),
         screen: Serve | None = None,
+        check_newcomer: Serve | None = None,
         accept_raft: Callable[[str, FrameConnection], None],
         bootstrap: Callable[[str, dict[str, object], Peer], dict[str, object]],
         handlers: dict[str, MethodHandler],
@@ -141,6 +144,7 @@ class Endpoint:
         self._introduced_key = introduced_key  # the same for introduced servers, which may only use Raft
         self._enrol = enrol
         self._screen = screen  # raises Denied for a clone
+        self._check_newcomer = check_newcomer  # raises Denied if the shared secret is not enough
         self._accept_raft = accept_raft
         self._refusal = refusal  # returns why a node would not be admitted, or ""
         self._about = about
@@ -476,14 +480,16 @@ class Endpoint:
         if not is_node_name(peer.name):
             raise BadRequest(f"the hello names no node: {NODE_NAME_RULE}")
         self._check_revoked(peer)
-        if is_of_a_site:
-            await self._site_protocols[protocol](connection, peer, message)
-            return
-        if peer.ca_key and not self._trusts_ca(peer.ca_key):
+        if peer.ca_key and not is_of_a_site and not self._trusts_ca(peer.ca_key):
             raise Denied(
                 "the certificate of this node is of a former cluster CA: without `encrypt` it needs a join token",
                 Reason.PREVIOUS_CA,
             )
+        if self._check_newcomer is not None and protocol in _OF_NEWCOMERS:
+            await self._check_newcomer(connection, peer, message)
+        if is_of_a_site:
+            await self._site_protocols[protocol](connection, peer, message)
+            return
         if peer.join_token.startswith(LINK_TOKEN_ID):
             raise Denied("a link token can only be used to establish a link")
         if protocol != "knock" and bool(peer.join_token) != (protocol == "join"):

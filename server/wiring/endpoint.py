@@ -10,6 +10,7 @@ from rostra.server.ca.leaves import LeafSigner
 from rostra.server.members.bootstrap import Bootstrap
 from rostra.server.members.bootstrap_protocol import HELLO, JOIN
 from rostra.server.members.clones import Clones
+from rostra.server.members.required_ca import RequiredCa
 from rostra.server.members.roster import Roster
 from rostra.server.methods.connections import Connections
 from rostra.server.methods.flows import Flows
@@ -60,6 +61,7 @@ def build_endpoint(host: Host, lifetime: Lifetime, parts: Parts, raft: RaftRunne
         server_id=parts.servers.ids.get,
         spawn=lifetime.spawn,
     )
+    required_ca = RequiredCa(node, s.required_ca_file, s.required_ca_path, lambda: host.identity.cluster_cas)
     return Endpoint(
         node,
         spawn=lifetime.spawn,
@@ -69,6 +71,7 @@ def build_endpoint(host: Host, lifetime: Lifetime, parts: Parts, raft: RaftRunne
         enrol=parts.enrolment.enrol,
         refusal=joining.refusal,
         screen=clones.screen,
+        check_newcomer=required_ca.check if s.required_ca_file or s.required_ca_path else None,
         installed_cas=lambda: host.identity.cluster_cas,
         accept_raft=raft.accept,
         bootstrap=partial(_answer_bootstrap, host.bootstrap, parts.roster),

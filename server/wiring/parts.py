@@ -280,11 +280,14 @@ class Candidates:
         """Send a bootstrap request. Return the reply, and the key hash of the server that sent it."""
         host, port = split_host_port(address)
         asks_for_admission = kind == JOIN and self._host.bootstrap.committed is None
+        s = self._host.settings
+        identity = self._host.identity
+        proof = {} if identity.is_enrolled else await identity.ca_proof(s.cert_file, s.key_file)
         connection, answer, key_hash = await dial(
             host,
             int(port),
             self._host.identity.client_context(),
-            hello("bootstrap", **self._about()),
+            hello("bootstrap", **self._about(), **proof),
             key_hash=None,
             timeout_s=GREETING_S,
             key_of=server_key_hash if asks_for_admission else peer_key_hash,

@@ -122,12 +122,17 @@ class ServerLink(ServerRequests):
         spawn: Callable[..., asyncio.Task[object]],
         jitter: Callable[[float, float], float] = random.uniform,
         contact: Contact | None = None,
+        proof: Callable[[], Awaitable[Mapping[str, object]]] | None = None,
     ) -> None:
-        """`addresses(has_failed)` returns the servers to try; `has_failed` is true if the last attempt failed."""
+        """`addresses(has_failed)` returns the servers to try; `has_failed` is true if the last attempt failed.
+
+        `about` and `proof` return the fields of this node's hello.
+        """
         super().__init__(jitter)
         self._addresses = addresses
         self._context = context
         self._about = about
+        self._proof = proof
         self._key_of = key_of
         self._spawn = spawn
         self._loop = asyncio.get_running_loop()
@@ -667,6 +672,7 @@ class ServerLink(ServerRequests):
         connection.is_of_the_cluster()
         first = connection.first_frame()
         try:
+            proof = await self._proof() if self._proof and not address.path else {}
             async with asyncio.timeout(HOLD_S + 1 if address.path else DIAL_S + patience_s(self.contact.fleet())):
                 if address.path:
                     await self._loop.create_unix_connection(lambda: connection, address.path)
@@ -675,7 +681,7 @@ class ServerLink(ServerRequests):
                     if address.key_hash and shown != address.key_hash:
                         # The server that named it may not know yet that it was replaced. It refuses nobody.
                         raise NoLeader("its key differs from the one in the list of servers: was it replaced?")
-                connection.send(hello("rpc", **self._about()))
+                connection.send(hello("rpc", **self._about(), **proof))
                 return connection, check_hello(await first)
         # the last two: an invalid address
         except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:

@@ -19,7 +19,7 @@ import asyncio
 import hmac
 import ssl
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
@@ -84,14 +84,22 @@ class Greeter:
     A proof is bound to the keys of both ends of the TLS connection, so it is useless on any other.
     """
 
-    def __init__(self, about: Callable[[], dict[str, object]], key_hash: str, secrets: Sequence[Secret]) -> None:
+    def __init__(
+        self,
+        about: Callable[[], dict[str, object]],
+        key_hash: str,
+        secrets: Sequence[Secret],
+        ca_proof: Callable[[], Awaitable[Mapping[str, object]]] | None = None,
+    ) -> None:
+        """`ca_proof` returns the fields that a site with `verify_incoming_rpc` asks for besides `encrypt`."""
+        self.ca_proof = ca_proof
         self._about = about
         self._key_hash = key_hash
         self._secrets = secrets
 
-    def hello(self, protocol: str, peer_key: str, *, proves_secret: bool) -> bytes:
+    def hello(self, protocol: str, peer_key: str, *, proves_secret: bool, **further: object) -> bytes:
         proofs = self._proofs(self._key_hash, peer_key) if proves_secret else []
-        return hello(protocol, handshake=VERSION, proofs=proofs, **self._about())
+        return hello(protocol, handshake=VERSION, proofs=proofs, **self._about(), **further)
 
     def shares_secret(self, greeting: dict[str, object], peer_key: str) -> bool:
         given = greeting.get("proofs")
@@ -152,6 +160,7 @@ async def reach(
 async def _greet(
     host: str, port: int, context: ssl.SSLContext, greeter: Greeter, keys: Sequence[str]
 ) -> tuple[FrameConnection, AskedServer]:
+    proof = await greeter.ca_proof() if greeter.ca_proof and not keys else {}
     connection = FrameConnection(frame_bytes_max=CARD_BYTES_MAX)
     where = host_port(host, port)
     first = connection.first_frame()
@@ -162,7 +171,7 @@ async def _greet(
                 shown = peer_key_hash(await connection.dial(host, port, context, LINK_REQUEST_NAME))
                 if keys and not shown.startswith(tuple(keys)):
                     raise NoLeader(f"{where} is not one of the servers that the link token names")
-                connection.send(greeter.hello(PROTOCOL, shown, proves_secret=not keys))
+                connection.send(greeter.hello(PROTOCOL, shown, proves_secret=not keys, **proof))
                 payload = await first
         except (OSError, TimeoutError, ValueError, OverflowError) as e:
             if isinstance(e, ssl.SSLError) and e.reason in _NOT_TLS:

@@ -391,7 +391,7 @@ def test_harmless_keys_give_one_warning_that_names_them_all() -> None:
 def test_intentions_follow_acl_default_policy() -> None:
     c = from_hcl('acl { enabled = true default_policy = "deny" }')
     assert not c.intentions_default_allow
-    assert from_hcl('acl { default_policy = "deny" }').intentions_default_allow
+    assert from_hcl('acl { enabled = false default_policy = "deny" }').intentions_default_allow
 
 
 def test_an_unknown_key_inside_a_known_block_is_an_error() -> None:

@@ -107,6 +107,8 @@ def test_effective_settings_never_depend_on_the_order(seed, tmp_path):
     for _ in range(10):
         keys = chance.sample(sorted(VALUES), chance.randint(2, len(VALUES)))
         given = {key: chance.choice(VALUES[key]) for key in keys}
+        if "acl_datacenter" not in given:
+            given.setdefault("acl.enabled", False)  # a default deny alone is refused
         first, *others = (load_shuffled(chance, given, tmp_path) for _ in range(4))
         assert others == [first] * 3, given
         for name, ranked in CONSUL.items():
@@ -118,7 +120,7 @@ def test_effective_settings_never_depend_on_the_order(seed, tmp_path):
 
 def test_every_setting_with_several_keys_is_compared_with_consul():
     several = {name for name, setting in SETTINGS.items() if len(setting.keys + setting.inherits) > 1}
-    assert several == {*CONSUL, "http_response_headers"}
+    assert several == {*CONSUL, "http_response_headers", "rpc_verify"}  # the last needs `encrypt` and a CA
 
 
 def of(*fragments, flags=()):
