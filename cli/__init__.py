@@ -2,6 +2,7 @@
 
 main.py        the table of top-level commands, and exit codes; imports nothing slow until the command is known
 command.py     a command's flags and arguments; `help.py` renders `-h`
+scope.py       refuses a command line whose limit is empty or would be ignored
 api.py         the HTTP client
 output.py      all printing, with control characters escaped on a terminal
 arguments.py   data given as `@FILE`, `-` or literally; `runtime/parsing/inputs.py` reads every file

@@ -21,6 +21,7 @@ from urllib.parse import quote, urlencode
 from rostra.cli.errors import Failed
 from rostra.cli.output import joined, note, tabbed, warn
 from rostra.runtime.clients.client_settings import address_from, choose_token, tls_context
+from rostra.runtime.consul_version import is_called_consul
 from rostra.runtime.parsing.inputs import InputError, clean_secret
 from rostra.wire.values.address import split_host_port
 
@@ -170,10 +171,7 @@ class Client:
             data = b""
         else:
             data = json.dumps(body).encode()
-        answer = self._check_status(self.request(method, path, query, data))
-        if self.datacenter and 'parameter "dc"' in answer.headers.get("X-Rostra-Warning", ""):
-            warn(f"-datacenter={self.datacenter} was ignored, because this command changes only its own agent")
-        return answer
+        return self._check_status(self.request(method, path, query, data))
 
     def is_for_other_datacenter(self) -> bool:
         """Return whether requests are for another datacenter than the agent's. Raises Failed."""
@@ -224,6 +222,8 @@ class Client:
     def _open_request(
         self, method: str, path: str, query: Query | None, body: bytes | IO[bytes] | None, within_s: float = 0.0
     ) -> Iterator[tuple[socket.socket, HTTPResponse]]:
+        if method != "GET" and not is_called_consul():
+            self._check_scope(path)
         pairs = [(k, v) for k, v in {**(query or {}), **self._always}.items() if v is not None]
         url = path + (f"?{urlencode(pairs, doseq=True, errors='surrogateescape')}" if pairs else "")
         headers: dict[str, str | bytes] = dict(self.headers)
@@ -252,6 +252,18 @@ class Client:
             raise Failed(self._unreachable(e)) from e
         finally:
             connection.close()
+
+    def _check_scope(self, where: str) -> None:
+        """Raise Failed if a change at this path would ignore -namespace or -datacenter, and so act elsewhere."""
+        if self._always.get("ns", "default").lower() != "default":
+            raise Failed("-namespace is not supported: there are no namespaces; omit the flag")
+        may_be_ignored = self.datacenter and where.startswith("/v1/agent/")
+        # Unlike the list of datacenters, this route needs no server.
+        if may_be_ignored and 'parameter "dc"' in self.request("GET", path("agent", "version")).warning:
+            raise Failed(
+                f"this command changes only its own agent, which is not in the datacenter {self.datacenter}:"
+                f" give the address of an agent in {self.datacenter} with -http-addr"
+            )
 
     def _notice_filtering(self, response: HTTPResponse) -> None:
         """Record whether ACLs filtered a response, and print a note the first time that they do.

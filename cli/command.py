@@ -48,6 +48,8 @@ def unsupported(names: str, reason: str, kind: str = "text", *, accepts: str = "
 FORMAT = Flag("format", "Output format.", default="pretty", values=("pretty", "json"))
 #: For commands whose only output is JSON, so that they accept `-format=json` too.
 ALWAYS_JSON = Flag("format", "Has no effect: the output is always JSON.", values=FORMAT.values)
+#: For commands whose argument is a prefix of keys.
+ALL_KEYS = Flag("force", "Accept an empty prefix, which selects all keys.", "switch")
 
 AGENT_FLAGS = (
     Flag(
@@ -66,7 +68,7 @@ AGENT_FLAGS = (
 )
 SERVER_FLAGS = (
     Flag("datacenter", "Datacenter to query. Default: the agent's datacenter."),
-    Flag("namespace", "Rostra has no namespaces: any value, even default, is refused or ignored. Omit the flag."),
+    Flag("namespace", "Rostra has no namespaces: omit the flag. A change refuses any name but default."),
     Flag("stale", "Let any server respond, not only the leader. The data may be out of date.", "switch"),
 )
 _HELP = ("h", "help")

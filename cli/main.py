@@ -245,6 +245,7 @@ def commands_of(noun: str) -> dict[str, Command]:
 def _run_noun(noun: str, words: list[str]) -> int:
     from rostra.cli.command import check_arguments, did_you_mean, parse
     from rostra.cli.errors import Failed, HelpWanted, UsageError
+    from rostra.cli.scope import check_scope
 
     module = _module_of(noun)
     commands: dict[str, Command] = module.COMMANDS
@@ -270,6 +271,7 @@ def _run_noun(noun: str, words: list[str]) -> int:
             return command.program(rest)
         call = parse(rest, command)
         check_arguments(call, command.max_args)
+        check_scope(f"{noun} {name}".rstrip(), call)
         assert command.run is not None
         if call.warning:
             warn(call.warning)

@@ -12,7 +12,7 @@ from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.errors import HttpError, write
-from rostra.agent.http.parameters import parameters, read_parameters
+from rostra.agent.http.parameters import is_on, parameters, read_parameters
 from rostra.agent.http.reading.reads import PlainRead
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape, as_array, dump_kv, rfc3339, ttl_text
@@ -96,6 +96,8 @@ async def delete(request: Request, agent: Agent) -> Response:
     """
     query = request.query
     if query.has("recurse"):
+        if not is_on(request, "recurse"):  # Consul deletes the tree, so a client may mean either
+            raise BadRequest("?recurse cannot be false, so nothing was deleted: omit it to delete one key")
         _refuse_together(request, "cas", "recurse")
         return json_response(await write(agent.servers, DeleteTree(request.params["key"]), request.caller))
     key = request.require("key", "Missing key name")

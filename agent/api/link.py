@@ -10,7 +10,7 @@ from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
 from rostra.agent.http.admission.permissions import at_servers, operator_read
-from rostra.agent.http.parameters import parameters, read_body, read_parameters
+from rostra.agent.http.parameters import is_on, parameters, read_body, read_parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape
 from rostra.mesh.fields import Table
@@ -79,7 +79,7 @@ async def remove(request: Request, agent: Agent) -> Response:
     links that remain, each as a JSON list.
     """
     name = request.require("name", "Missing datacenter name")
-    force = request.query.has("force") and request.query.get("force") not in ("false", "0")
+    force = is_on(request, "force")
     effects = await call_once(agent, LINK_REMOVE, {"name": name, "force": force}, request.caller)
     if not isinstance(effects, dict):
         return json_response(True)

@@ -3,7 +3,7 @@
 An unknown field or parameter is refused if Consul refuses it. If Consul ignores it, Rostra also ignores it and names it
 in an `X-Rostra-Warning` header. An unknown field with an empty value is always ignored, with the same warning. A
 handler never sees undeclared parameters. A route that declares `ns` rejects requests with a namespace, as Consul's
-open-source edition does on that route.
+open-source edition does on that route. A write is refused if ignoring a parameter would make it do more.
 
 docs/reference/api.md is generated from these declarations.
 """
@@ -35,6 +35,20 @@ BLOCKING = frozenset(("index", "wait"))
 #: Accepted on every GET: clients add them to all reads, and `read_options` validates them.
 _OF_READS = MODES | BLOCKING | {"cached"}
 
+#: No write ignores these parameters, because they ask that it may not happen.
+_CONDITIONS = frozenset(("cas", "preview", "dry-run", "dry_run", "dryrun"))
+#: No deletion ignores these, and neither does the node's maintenance mode, because they ask for a part.
+_SELECTORS = frozenset(("acquire", "release", "filter", "separator", "service", "node", "tag"))
+#: These writes act on more if a parameter is missing. Consul lacks them, so no client sends an unknown or empty one.
+_OPTIONAL_SELECTORS = {
+    "/v1/connect/connections": ("source", "destination", "host"),
+    "/v1/operator/guard/release": ("service",),
+}
+#: Consul Enterprise has namespaces for these objects, so a write would change another one than was meant.
+_IN_NAMESPACES = ("/v1/acl/", "/v1/config/", "/v1/connect/intentions")
+#: How clients write a switch that is off, in lower case.
+_OFF = frozenset(("0", "f", "false", "no", "off", "none", "null", "undefined"))
+
 
 def parameters(names: str = "") -> frozenset[str]:
     """Return the space-separated `names` plus the parameters that every route accepts."""
@@ -58,12 +72,38 @@ def check_parameters(request: Request, route: Route) -> None:
     if request.headers.get(_PARTITION_HEADER, "").lower() not in _OWN_PARTITION:
         raise _other_partition(f'header: "{_PARTITION_HEADER}"')
     declared = route.query
+    if request.method != "GET" and declared is not None and (request.query or request.headers.get(_NAMESPACE_HEADER)):
+        _check_scope(request, route.path, declared)
     if request.query:
         _check_query(request, declared)
     if declared is not None and request.headers.get(_NAMESPACE_HEADER):
         if "ns" in declared:
             raise BadRequest(f'Bad request: Invalid header: "{_NAMESPACE_HEADER}" - {ENTERPRISE}')
         request.ignored.append(f"header {_NAMESPACE_HEADER}")
+
+
+def is_on(request: Request, name: str) -> bool:
+    """Return whether a switch is given, with any value that does not mean false."""
+    return request.query.has(name) and request.query.get(name).lower() not in _OFF
+
+
+def _check_scope(request: Request, path: str, declared: frozenset[str]) -> None:
+    """Raise BadRequest if a write would do more than was asked for, because a parameter is ignored or empty."""
+    query = request.query
+    namespace = query.get("ns") or request.headers.get(_NAMESPACE_HEADER, "")
+    if namespace.lower() not in ("", "default") and "ns" not in declared and path.startswith(_IN_NAMESPACES):
+        raise BadRequest(f'Bad request: Invalid query parameter: "ns" - {ENTERPRISE}')
+    selects = request.method == "DELETE" or path == "/v1/agent/maintenance"
+    for name in query.names():
+        if name in declared:
+            if name in _OPTIONAL_SELECTORS.get(path, ()) and not query.get(name):
+                raise BadRequest(f"parameter {quoted(name)} is empty, so nothing was done: give a name, or omit it")
+            continue
+        is_condition = name in _CONDITIONS and (name == "cas" or is_on(request, name))
+        is_selector = selects and name in _SELECTORS and query.get(name)
+        is_misspelled = path in _OPTIONAL_SELECTORS and name not in _OF_READS
+        if is_condition or is_selector or is_misspelled:
+            raise BadRequest(f"{request.method} {path} has no parameter {quoted(name)}, so nothing was done")
 
 
 def _check_query(request: Request, declared: frozenset[str] | None) -> None:

@@ -177,6 +177,14 @@ async def test_prune_spares_kinds_that_this_consul_does_not_have(tmp_path, consu
         assert len(await manage(api, "GET", "config/mesh")) == 1
 
 
+async def test_prune_deletes_nothing_that_the_consul_token_may_not_see(tmp_path, consul, copy):
+    consul.on("GET", "/v1/acl/token/self", {"Policies": [{"Name": "reader"}]})
+    async with acl_cluster(tmp_path) as (_, (api,)):
+        await manage(api, "PUT", "kv/secret", b"1")
+        assert "cannot read it" in having(await copy(api, "-prune"), "Differ")["keys"]["secret"]
+        assert len(await manage(api, "GET", "kv/secret")) == 1
+
+
 async def test_refused_entry_is_a_difference_and_withholds_intentions(tmp_path, consul, copy):
     protected = ENTRIES[0] | {"EnvoyExtensions": [{"Name": "builtin/wasm", "Required": True}]}
     list_entries(consul, [protected, ENTRIES[1] | {"ValidateClusters": True}, *ENTRIES[-2:]])

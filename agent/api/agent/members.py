@@ -10,7 +10,7 @@ from rostra.agent.cluster.sites.wan_join import join_wan
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_write, operator_write, row_by_row
 from rostra.agent.http.errors import HttpError
-from rostra.agent.http.parameters import parameters
+from rostra.agent.http.parameters import is_on, parameters
 from rostra.agent.http.reading.read_headers import acl_filtered_header, anonymous
 from rostra.agent.http.reading.read_options import compile_filter
 from rostra.agent.http.routing import Request, Response, json_response
@@ -130,7 +130,7 @@ async def join(request: Request, agent: Agent) -> Response:
     Beyond Consul: `?wan=1` also needs `operator:write` and `acl:write`, and the other datacenter may have to accept.
     """
     address = request.params["address"]
-    if request.query.get("wan"):
+    if request.query.get("wan") and is_on(request, "wan"):
         return await _join_wan(request, agent, address)
     try:
         await agent.join(address)
@@ -165,12 +165,12 @@ async def force_leave(request: Request, agent: Agent) -> Response:
     Each datacenter removes only its own servers.
     """
     name = request.params["node"]
-    if request.query.has("wan"):
+    if is_on(request, "wan"):
         name = _own_server(name, agent.datacenter)
     try:
         if not name:
             raise NotFound("no member has an empty name")
-        await agent.force_leave(name, request.query.has("prune"), request.caller)
+        await agent.force_leave(name, is_on(request, "prune"), request.caller)
     except NotFound:
         raise HttpError(500, f"agent: No node found with name '{name}'") from None
     return Response()

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 
 from rostra.cli.api import ApiError, key_path
 from rostra.cli.arguments import bytes_argument, json_argument, text_argument
-from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag, always
+from rostra.cli.command import ALL_KEYS, ALWAYS_JSON, FORMAT, Call, Command, Flag, always
 from rostra.cli.commands.shared import versions
 from rostra.cli.errors import Failed, failing
 from rostra.cli.kv_keys import delete_keys, explain_closed_lock, list_keys, read_keys, write_key
-from rostra.cli.output import is_terminal, joined, progress, say, say_raw, tabbed, tabbed_json, warn, wide_columns
+from rostra.cli.output import is_terminal, joined, progress, say, say_raw, tabbed, tabbed_json, wide_columns
 
 #: How much `kv put` reads at most. The agent has its own limit, `limits.kv_max_value_size`.
 VALUE_BYTES_MAX = 16 << 20
@@ -56,11 +56,6 @@ def _details(row: Mapping[str, object], value: str) -> str:
     return wide_columns([*head, ("Value", tabbed(value))])
 
 
-def _warn_of_unchecked_index(call: Call) -> None:
-    if call["modify-index"] is not None and not call["cas"]:
-        warn("-modify-index is not checked without -cas")
-
-
 def _put(call: Call) -> None:
     key = _key(call, is_read=False)
     argument = call.args[1] if len(call.args) > 1 else ""
@@ -74,7 +69,6 @@ def _put(call: Call) -> None:
     if key.startswith("/"):
         raise Failed(f"Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}")
     query: dict[str, str | int | None] = {"flags": call["flags"] or None}
-    _warn_of_unchecked_index(call)
     if call["cas"]:
         if call["modify-index"] is None:
             raise Failed("Must specify -modify-index with -cas!")
@@ -115,7 +109,8 @@ def _delete(call: Call) -> None:
         raise Failed("Cannot specify both -cas and -recurse!")
     if call["cas"] and not call["modify-index"]:
         raise Failed("Must specify -modify-index with -cas!")
-    _warn_of_unchecked_index(call)
+    if call["modify-index"] and not call["cas"]:
+        raise Failed("Cannot specify -modify-index without -cas!")
     cas = call["modify-index"] if call["cas"] else None
     with failing(f"Error! Did not delete {key}"):
         done = delete_keys(call.client, key, recurse=call["recurse"], cas=cas)
@@ -240,6 +235,7 @@ COMMANDS = {
         (
             _CAS,
             _RECURSE,
+            ALL_KEYS,
             Flag("modify-index", "Expected index for -cas, above 0. Deleting a missing key succeeds.", "whole"),
         ),
         http_flags="server",

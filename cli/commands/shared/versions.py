@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from rostra.cli.api import Json
-from rostra.cli.command import AGENT_FLAGS, FORMAT, Call, Command, Flag
+from rostra.cli.command import AGENT_FLAGS, ALL_KEYS, FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, diff_line, joined, note, say
 from rostra.runtime.observability.escape import escape
@@ -125,7 +125,13 @@ def time_of(call: Call, flag: str) -> str:
 
 
 def _rollback_line(noun: _Noun, call: Call, *flags: str) -> str:
-    return command_line(call, f"{noun.command} rollback", *flags, *noun.target(call).words)
+    return _change_line(noun, call, "rollback", *flags)
+
+
+def _change_line(noun: _Noun, call: Call, verb: str, *flags: str) -> str:
+    words = noun.target(call).words
+    force = ["-force"] if words == ["-recurse", ""] else []
+    return command_line(call, f"{noun.command} {verb}", *force, *flags, *words)
 
 
 def _history(noun: _Noun, call: Call) -> None:
@@ -355,7 +361,7 @@ def _purge(noun: _Noun, call: Call) -> None:
         _show_versions(report["Copies"], report["Remaining"])
     if call["preview"]:
         flag = "-all" if call["all"] else f"-version={call['version']}"
-        say(f"Nothing was changed. To apply this: {command_line(call, f'{noun.command} purge', flag, *target.words)}")
+        say(f"Nothing was changed. To apply this: {_change_line(noun, call, 'purge', flag)}")
     else:
         note(
             "The servers' Raft and audit log files, saved snapshots and other datacenters may still hold the value."
@@ -400,7 +406,7 @@ def _commands(noun: _Noun) -> dict[str, Command]:
             f"{noun.command} {verb} [options] {noun.usage}",
             summary,
             partial(run, noun),
-            (*noun.flags, *flags),
+            (*noun.flags, *flags, *([ALL_KEYS] if noun.command == "kv" and verb in ("rollback", "purge") else [])),
             http_flags="server",
             max_args=noun.max_args,
             text="Keys have versions only after `rostra history enable PREFIX`." if noun.command == "kv" else "",

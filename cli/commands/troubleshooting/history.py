@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rostra.cli.api import Json
-from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.command import ALL_KEYS, FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.timeline import LIST
 from rostra.cli.commands.shared.versions import Refused, command_line, counted, quoted, request, show_changes
 from rostra.cli.errors import Failed, UsageError
@@ -21,7 +21,7 @@ _LIMITS = (
 
 def _prefix(call: Call) -> str:
     if not call.args:
-        raise UsageError('missing PREFIX argument; "" means all keys')
+        raise UsageError('missing PREFIX argument; with -force, "" means all keys')
     return call.args[0].removeprefix("/")
 
 
@@ -150,6 +150,7 @@ COMMANDS = {
         "history enable [options] PREFIX",
         "Keep the earlier versions of keys with a prefix",
         _enable,
+        (ALL_KEYS,),
         http_flags="server",
         max_args=1,
         text="Whoever may read a key can then read its earlier values, so leave out prefixes that hold secrets."
@@ -161,6 +162,7 @@ COMMANDS = {
         "history disable [options] PREFIX",
         "Disable a prefix, and delete the earlier versions that no other prefix covers",
         _disable,
+        (ALL_KEYS,),
         http_flags="server",
         max_args=1,
         example="rostra history disable app/",

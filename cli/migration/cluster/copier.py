@@ -139,7 +139,8 @@ def compare(
     only_in_target = target.keys() - source.keys()
     is_pruned = prunes and resource.can_prune
     gone = sorted(only_in_target if is_pruned else only_in_target & copied.keys())
-    why = {} if is_pruned else _why_kept(resource, {name: target[name] for name in gone}, copied, deletes=deletes)
+    is_certain = is_pruned and not (gone and may_miss(resource.source))
+    why = {} if is_certain else _why_kept(resource, {name: target[name] for name in gone}, copied, deletes=deletes)
     why |= each([name for name in gone if name not in why], lambda name: resource.delete(name, target[name]))
     for name in copied.keys() - source.keys() - why.keys() if writes else ():
         del copied[name]
@@ -151,7 +152,8 @@ def _why_kept(
 ) -> dict[str, str]:
     """Return the objects that must stay in Rostra although Consul no longer lists them, each with the reason.
 
-    The parameter `gone` holds the candidates: objects that an earlier run copied, and that are now missing from Consul.
+    The parameter `gone` holds the candidates: objects that an earlier run copied or -prune selects, and that Consul
+    does not list.
     """
     if not deletes:
         return dict.fromkeys(gone, "was deleted in Consul, and is still here")

@@ -117,7 +117,9 @@ def test_each_variable_goes_to_the_next_template_that_takes_a_name(acl):
 def test_binding_rule_update_removes_the_selector_only_when_told_to(api, acl):
     rule = api.put("binding-rule", AuthMethod=api.method(), BindType="role", BindName="one", Selector="value.a==b")
     assert acl(f"binding-rule update -id={rule['ID']} -description=x")["Selector"] == "value.a==b"
-    assert acl(f"binding-rule update -id={rule['ID']} -selector=")["Selector"] == ""
+    assert "-selector is empty" in acl(f"binding-rule update -id={rule['ID']} -selector=")
+    whole = "-no-merge -bind-type=role -bind-name=one"
+    assert acl(f"binding-rule update -id={rule['ID']} {whole}")["Selector"] == ""
 
 
 # -- secrets and expiration --------------------------------------------------------------------------------------------

@@ -59,6 +59,7 @@ def test_an_http_command_imports_none_of_the_programs(child_environment: dict[st
     )
     small = [
         "rostra.runtime",
+        "rostra.runtime.consul_version",
         "rostra.runtime.observability",
         "rostra.runtime.observability.escape",
         "rostra.runtime.parsing",

@@ -1,4 +1,4 @@
-"""Commands with `-datacenter` act on that datacenter, or say that they do not."""
+"""Commands with `-datacenter` act on that datacenter."""
 
 
 def test_last_known_result_is_printed_with_its_age(agent, rostra_cli):
@@ -8,9 +8,3 @@ def test_last_known_result_is_printed_with_its_age(agent, rostra_cli):
     done = rostra_cli("kv", "get", "-stale", "-datacenter=dc2", "a")
     assert done.out == "b\n"
     assert done.err == "Warning: datacenter dc2 is as last known 12 s ago\n"
-
-
-def test_change_that_stays_local_warns(agent, rostra_cli):
-    agent.answers["PUT", "/v1/agent/service/register"] = 200, b""
-    agent.headers = {"X-Rostra-Warning": 'parameter "dc" was ignored'}
-    assert "-datacenter=dc2 was ignored" in rostra_cli("services", "register", "-datacenter=dc2", "-name=web").err

@@ -190,11 +190,3 @@ def test_what_the_api_prints_can_be_imported(rostra_cli: Any, agent: Any) -> Non
     assert rostra_cli("kv", "import", json.dumps(rows)) == (0, "Imported: a/b\n", "")
     assert agent.asked[-1].query == {"flags": "7"}
     assert agent.asked[-1].body == b"x"
-
-
-@pytest.mark.parametrize("verb", ["put", "delete"])
-def test_modify_index_without_cas_warns(rostra_cli: Any, agent: Any, verb: str) -> None:
-    agent.on(verb.upper(), "/v1/kv/k", b"true")
-    done = rostra_cli("kv", verb, "-modify-index=3", "k")
-    assert done.status == 0
-    assert done.err == "Warning: -modify-index is not checked without -cas\n"
