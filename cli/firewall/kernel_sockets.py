@@ -9,7 +9,7 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple
@@ -53,6 +53,7 @@ _CONFIRMED_WITH_REPLY = 8 | 2
 #: Each is a request (1). Changes are acknowledged (4), and a new entry must not exist yet (0x600).
 _FLAGS = {_FIND: 1, _DESTROY: 5, _CONNTRACK_GET: 1, _CONNTRACK_NEW: 0x605}
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
+_LISTED_ESTABLISHED = "01"
 #: The kernel's default for how long an idle connection stays tracked.
 TRACKED_S = 5 * 86400
 
@@ -77,6 +78,23 @@ def parse_end(text: str) -> End:
     host, port = split_host_port(text)
     address = ip_address(host.partition("%")[0].strip("[]"))
     return End(getattr(address, "ipv4_mapped", None) or address, int(port))
+
+
+def established() -> Iterator[tuple[End, End]]:
+    """Yield the local and the remote end of each established TCP socket. Raises OSError."""
+    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with suppress(FileNotFoundError), open(table, encoding="ascii") as lines:  # IPv6 may be disabled
+            for _slot, local, remote, state, *_rest in map(str.split, lines):
+                if state == _LISTED_ESTABLISHED:
+                    yield _listed_end(local), _listed_end(remote)
+
+
+def _listed_end(text: str) -> End:
+    """Parse an end such as `0100007F:1F90`, whose address consists of 32-bit words in the host's byte order."""
+    digits, port = text.split(":")
+    words = (int(digits[at : at + 8], 16) for at in range(0, len(digits), 8))
+    address = ip_address(b"".join(struct.pack("=I", word) for word in words))
+    return End(getattr(address, "ipv4_mapped", None) or address, int(port, 16))
 
 
 def find(ends: Sequence[str]) -> Established | None:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 
 from rostra.cli.errors import Failed
-from rostra.cli.firewall.kernel_sockets import End, exists, far_side, parse_end, track
+from rostra.cli.firewall.kernel_sockets import End, established, exists, far_side, parse_end, track
 from rostra.cli.firewall.migrate_redirect import run
 from rostra.cli.firewall.redirect_rules import LEFT_ALONE, VIRTUAL_NETWORK, Redirect
 from rostra.wire.values.address import split_host_port
@@ -33,13 +33,12 @@ def bypassing(how: Redirect) -> Iterator[list[str]]:
 
 
 def track_open_connections() -> None:
-    """Keep new rules from applying to the open connections with other hosts. Raises OSError or Failed.
+    """Keep new rules from applying to the open connections with other hosts. Raises OSError.
 
     Without a stateful firewall, the kernel has not tracked them, and would redirect their next packet as their first.
     The rules cannot skip packets without SYN instead: an outsider could then prepare an untranslated connection.
     """
-    for line in run("ss", "-Htn", "state", "established").splitlines():
-        local, remote = map(parse_end, line.split()[2:4])
+    for local, remote in established():
         if not remote.address.is_loopback:
             track(local, remote)
 

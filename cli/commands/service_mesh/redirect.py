@@ -17,6 +17,7 @@ from rostra.cli.firewall.redirect_keeper import Unit
 from rostra.cli.firewall.redirect_rules import LEFT_ALONE, Redirect, nft_path, removal, ruleset, table_of
 from rostra.cli.output import block, joined, note, say, warn
 from rostra.mesh.virtual import OUTBOUND_PORT
+from rostra.runtime.consul_version import is_called_consul
 from rostra.runtime.network.redirects import UNIT_DIR, confirmed_tables
 from rostra.runtime.parsing.inputs import InputError
 
@@ -65,12 +66,16 @@ def _run(call: Call) -> None:
 
 def _prepare(call: Call, table: str, rules: str) -> None:
     _nft(call, "--check", "-f", "-", given=rules)
-    if call["confirm"]:
-        _unit(call, table).stop()  # it would restore the previous rules
     try:
         track_open_connections()
-    except (OSError, Failed) as error:
-        warn(f"the rules may reset open connections, which cannot be tracked: {error}")
+    except OSError as error:
+        if not call["force"] and not is_called_consul():
+            raise Failed(
+                f"Nothing was changed: the rules may reset open connections, which cannot be tracked ({error})."
+                " Load the kernel module nf_conntrack_netlink, or use -force to accept that."
+            ) from None
+    if call["confirm"]:
+        _unit(call, table).stop()  # it would restore the previous rules
     tables = _nft(call, "list", "tables")
     for name, effect in _FIREWALLS.items():
         if f"table inet {name}\n" in tables:
@@ -194,6 +199,7 @@ _FLAGS = (
         "Keep the rules; with systemd and without -netns, also across reboots and firewall reloads.",
         "switch",
     ),
+    Flag("force", "Apply the rules even if the kernel cannot keep them from resetting open connections.", "switch"),
     Flag("unit-dir", "Directory for the systemd unit that loads the rules at boot.", default=str(UNIT_DIR)),
     Flag("restore", "Load all confirmed rules again, and update and start their units.", "switch"),
     Flag("undo", "Remove the rules and the unit.", "switch"),

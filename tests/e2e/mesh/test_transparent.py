@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -217,6 +218,26 @@ with socket.create_connection((sys.argv[2], 80), source_address=("", 0)) as clie
         continue
     print(client.getsockname()[1])
 """
+
+
+def test_open_connection_survives_new_rules_on_a_host_without_ss(pair: Pair, tmp_path: Path) -> None:
+    pair.redirect("-undo")
+    (tmp_path / "nft").symlink_to(str(shutil.which("nft")))
+    redirect = "connect", "redirect-traffic", "-proxy-id=web-sidecar-proxy", f"-proxy-uid={user_ids()[0]}"
+    with ExitStack() as stack:
+        stack.callback(pair.redirect, "-undo")
+        clients = []
+        for address in (OUTSIDER, *["fd77::2"] * (pair.get("[fd77::2]") == "out")):
+            connect = partial(socket.create_connection, (address, 80), 120)
+            clients.append(stack.enter_context(in_namespace(pair.names[HOST], connect)))
+
+        done = pair.on(HOST, "env", f"PATH={tmp_path}", *ROSTRA, *redirect)
+
+        assert done.status == 0, done
+        for client in clients:
+            client.sendall(b"GET /name HTTP/1.0\r\n\r\n")
+            assert client.recv(4) == b"HTTP"
+        assert done.err == ""
 
 
 def test_keeper_restores_flushed_rules_and_closes_only_the_connections_that_bypassed_them(
