@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from rostra.agent.cluster.contact import HOLD_S
 from rostra.agent.config import load
 from rostra.agent.config.ignored import IGNORED
 from rostra.agent.doctor.facts import Facts
 from rostra.agent.doctor.findings import FAULT, HEALTHY, examine
+from rostra.agent.views.dns_source import dns_config
 from tests.support.agent.config import error_of, nested, of
 
 UUID = "11111111-2222-3333-4444-555555555555"
@@ -89,7 +91,7 @@ def test_every_tls_block_takes_all_keys_of_consul(block):
 # -- keys that Rostra does not act on
 
 
-@pytest.mark.parametrize("row", IGNORED, ids=lambda row: row.names[0])
+@pytest.mark.parametrize("row", [row for row in IGNORED if row.names != ("partition",)], ids=lambda row: row.names[0])
 def test_every_ignored_key_is_named_and_its_value_is_not(row):
     for name in row.names:
         key = name.removesuffix(".*").replace("*", "x")
@@ -110,7 +112,6 @@ def test_every_ignored_key_is_named_and_its_value_is_not(row):
         ("limits.rpc_max_conns_per_client", 100, 4),
         ("limits.rpc_handshake_timeout", "5s", "1s"),
         ("http_config.max_header_bytes", 1 << 20, 4096),
-        ("partition", "default", "team"),
     ],
 )
 def test_unsupported_key_gets_its_own_warning_only_if_its_value_asks_for_more(key, fine, stricter):
@@ -120,13 +121,14 @@ def test_unsupported_key_gets_its_own_warning_only_if_its_value_asks_for_more(ke
 
 
 @pytest.mark.parametrize(("key", "value"), [("dns_config.allow_stale", False), ("dns_config.max_stale", "5s")])
-def test_a_staleness_limit_warns_that_it_applies_only_to_the_stored_state(key, value):
-    (concern,) = of(nested(key, value)).concerns
-    assert f"{key}: it limits only the stored state" in concern
+def test_a_staleness_limit_lets_dns_outlast_only_an_election(key, value):
+    config = of(nested(key, value))
+    assert config.warnings == ()
+    assert dns_config(config).stale_s_max == HOLD_S
 
 
 def test_doctor_repeats_each_warning_of_its_own():
-    config = of('partition = "team" segment = "a" raft_protocol = 3')
+    config = of('ui_dir = "/ui" segment = "a" raft_protocol = 3')
     found = [one for one in examine(Facts(0.0, "", config=config)) if one.name == "settings"]
     assert [(one.status, one.found) for one in found] == [(HEALTHY, concern) for concern in config.concerns]
     assert len(found) == 2
@@ -277,11 +279,10 @@ def test_allowed_networks_without_the_nodes_own_address_get_a_warning():
 @pytest.mark.parametrize(
     ("text", "status"),
     [
-        ('partition = "team"', HEALTHY),
         ('segment = "a"', HEALTHY),
         ("ui = true ui_config { enabled = false }", HEALTHY),
         ('dns_config { recursor_timeout = "60s" }', HEALTHY),
-        ("ports { grpc = 8502 } tls { grpc { verify_incoming = true } }", FAULT),
+        ("ports { grpc = 8502 grpc_tls = -1 } tls { grpc { verify_incoming = true } }", FAULT),
     ],
 )
 def test_doctor_repeats_each_warning_but_fails_only_for_missing_protection(text, status):

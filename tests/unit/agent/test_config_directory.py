@@ -65,7 +65,7 @@ def test_directory_without_permission_is_an_error(conf, mode):
 
 def test_skipped_entries_are_named(conf):
     for name in ("ca.pem", "ACL.HCL", "acl.yaml"):
-        (conf / name).write_text("acl { enabled = true }")
+        (conf / name).write_text('log_level = "warn"')
     (conf / "more").mkdir()
     config = load(["-config-dir=conf"])
     assert config.concerns == ("conf/ACL.HCL: skipped: the name must end in .hcl or .json, in lower case",)

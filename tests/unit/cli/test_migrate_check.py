@@ -55,7 +55,8 @@ service {{ name = "web" }}
     [
         ('raft_protocol = 3\nreconnect_timeout_wan = "72h"', 0, "Rostra accepts these files: 3 applied, 2 ignored"),
         ('segment = "a"', 2, "Rostra accepts these files: 3 applied, 1 unsupported"),
-        ('partition = "other"', 2, "Rostra accepts these files: 3 applied, 1 unsupported"),
+        ('segment = "other"', 2, "Rostra accepts these files: 3 applied, 1 unsupported"),
+        ('partition = "other"', 2, "Rostra does not start with these files: 3 applied, 1 refused"),
         ("bootstrap = true", 2, "Rostra does not start with these files: 3 applied, 1 refused"),
     ],
 )
