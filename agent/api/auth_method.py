@@ -104,7 +104,10 @@ async def _show_method(request: Request, name: str) -> Response:
 
 
 async def set_method(request: Request, agent: Agent) -> Response:
-    """Creates or replaces an auth method, after checking that its keys can be fetched."""
+    """Creates or replaces an auth method, after checking that its keys can be fetched.
+
+    Without `MaxTokenTTL`, the tokens of an `oidc` method expire after 12 hours, and those of a `jwt` method never.
+    """
     body = decode_body(request, _METHOD, "AuthMethod decoding failed")
     name = request.params.get("name") or body["name"]
     if body["name"] not in ("", name):
@@ -136,7 +139,11 @@ async def set_method(request: Request, agent: Agent) -> Response:
 
 
 async def delete_method(request: Request, agent: Agent) -> Response:
-    """Deletes an auth method, its binding rules, and all tokens created by its logins."""
+    """Deletes an auth method, its binding rules, and all tokens created by its logins.
+
+    Beyond Consul: a secondary refuses if global tokens of the method would stay valid. A primary deletes them even if
+    the method is in a previous primary.
+    """
     name = request.require("name", _MISSING_NAME)
     is_replicated = may_have_secondaries(agent) and await _has_global_tokens(request, name)
     existed = await write(agent.servers, DeleteMethod(name), request.caller)

@@ -42,7 +42,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, acl_write, anyone, handle, method_table
 from rostra.server.state.access.acl import ANONYMOUS, LINKS_MAX, DeleteTokens, SetToken, begun
-from rostra.server.state.access.auth_method import MethodRow, token_name
+from rostra.server.state.access.auth_method import MethodRow, token_name, token_ttl_ms
 from rostra.server.state.engine.actor import SUBJECT_LEVEL
 from rostra.server.state.federation.primary_owned import is_own_token
 from rostra.wire.caller import Caller
@@ -315,7 +315,7 @@ class Logins:
         if subject and self._can_store_subject(method):
             token["subject"] = subject
         self._node.set_audit_login(accessor, subject if "subject" in token else "")
-        made = await self._node.own_write(SetToken(accessor, token, secret=secret, ttl_ms=method.max_ttl_ms))
+        made = await self._node.own_write(SetToken(accessor, token, secret=secret, ttl_ms=token_ttl_ms(method)))
         log.info("login", method=method.name, accessor=accessor, subject=subject)
         return {"token": made, "secret": secret}
 

@@ -183,8 +183,8 @@ _SETTINGS = (
     Flag("display-name", "Name that is shown to users."),
     Flag(
         "max-token-ttl",
-        "Time until the tokens of a login expire, from 1m to 24h. Default for a new method: they never expire."
-        " In an update, 0 keeps the current limit; use -no-merge to remove it.",
+        "Time until the tokens of a login expire, from 1m to 24h. Default: 12h for oidc, and no limit for jwt."
+        " In an update, 0 keeps the current limit; use -no-merge to return to the default.",
         "duration",
     ),
     Flag(

@@ -14,21 +14,30 @@ from rostra.server.state.access.acl import (
     TEXT_CHARS_MAX,
     TOKEN_NAME_CHARS_MAX,
     AclQuery,
+    TokenRow,
     begun,
     delete_token,
     keys_among,
     permissions_changed,
 )
+from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Resource, Table, regroup
 from rostra.server.state.engine.transaction import AclCommand, Leader, Tables, Tx, View
 from rostra.server.state.federation.independence import is_independent
+from rostra.server.state.federation.lineage import stored_lineage
 from rostra.server.state.federation.primary import followed
 from rostra.server.state.federation.primary_owned import is_own_token
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
+from rostra.wire.values.shell import shell_command
 
 SELECTOR_CHARS_MAX = 2048
+#: The lifetime of an OIDC login's token, if its auth method has no `MaxTokenTTL`.
+OIDC_TTL_DEFAULT_MS = 12 * 3_600_000
+#: From this feature level on, the deletion of an auth method leaves none of its tokens, or is refused.
+WHOLE_DELETION_LEVEL = 12
+_NAMED_MAX = 20
 _TTL_MIN_MS = 60_000
 _TTL_MAX_MS = 86_400_000
 
@@ -38,7 +47,7 @@ class MethodRow(NamedTuple):
     type: str
     description: str = ""
     display_name: str = ""
-    max_ttl_ms: int = 0  # lifetime of the tokens that logins create; 0: they never expire
+    max_ttl_ms: int = 0  # lifetime of the tokens that logins create; 0: see `token_ttl_ms`
     locality: str = ""  # locality of those tokens: "global", or local to this datacenter
     config: dict[str, object] | None = None  # keyed by Consul's field names
     create_index: int = 0
@@ -136,6 +145,14 @@ def problem_of(row: MethodRow) -> str:
     return ""
 
 
+def token_ttl_ms(method: MethodRow) -> int:
+    """Return the lifetime of a login's token, or 0 if it never expires.
+
+    A person can log in again with OIDC, but a workload that has logged in with a JWT keeps its token while it runs.
+    """
+    return method.max_ttl_ms or (OIDC_TTL_DEFAULT_MS if method.type == "oidc" else 0)
+
+
 def token_name(method: MethodRow, claims: Mapping[str, str]) -> str:
     """Return the name of a login's token: TokenNameFormat with its variables replaced. Raises BadMethod."""
     text = re.sub(
@@ -145,24 +162,65 @@ def token_name(method: MethodRow, claims: Mapping[str, str]) -> str:
 
 
 class DeleteMethod(Struct, AclCommand, frozen=True):
-    """Remove an auth method with its binding rules, and all tokens of its logins."""
+    """Remove an auth method with its binding rules, and all tokens of its logins.
+
+    Auth methods are not replicated, so after a promotion a method and its global tokens belong to different sites. The
+    new primary then deletes the tokens without having the method, and the previous one keeps the method until then.
+    """
 
     kind: ClassVar[str] = "acl.delete-method"
     since: ClassVar[int] = 3
     name: str
 
     def apply(self, tx: Tx) -> bool:
-        """Return True if the auth method existed."""
+        """Return True if the auth method or one of its tokens existed. Raises Conflict."""
         tables = tx.tables
-        if tx.delete(tables.methods, self.name) is None:
+        method = tables.methods.get(self.name)
+        tokens = [tables.tokens.rows[one] for one in paced(tables.tokens_of_method.get(self.name, ()))]
+        if tables.level >= WHOLE_DELETION_LEVEL:
+            self._check_none_stays(tables, method, tokens)
+        if method is None and (not tokens or tables.level < WHOLE_DELETION_LEVEL):
             return False
+        tx.delete(tables.methods, self.name)
         for binding in list(tables.bindings_of_method.get(self.name, ())):
             tx.delete(tables.bindings, binding)
-        for accessor in list(tables.tokens_of_method.get(self.name, ())):
-            if is_own_token(tables, tables.tokens.rows[accessor]):  # the primary may have a method of the same name
-                delete_token(tx, accessor)
+        for token in tokens:
+            if is_own_token(tables, token):  # the primary may have a method of the same name
+                delete_token(tx, token.accessor)
         permissions_changed(tx)
         return True
+
+    def _check_none_stays(self, tables: Tables, method: MethodRow | None, tokens: list[TokenRow]) -> None:
+        """Raise Conflict if only the primary can delete some tokens of the method."""
+        copies = [token for token in paced(tokens) if not is_own_token(tables, token)]
+        staying = sorted(one.accessor for one in paced(copies) if method is None or _may_be_of(tables, method, one))
+        if not staying:
+            return
+        primary = followed(tables)
+        more = f" and {len(staying) - _NAMED_MAX} more" if len(staying) > _NAMED_MAX else ""
+        command = shell_command("rostra acl auth-method delete", f"-datacenter={primary}", f"-name={self.name}")
+        raise Conflict(
+            f"nothing was deleted, because these global tokens of the auth method {self.name} would stay valid:"
+            f" {', '.join(staying[:_NAMED_MAX])}{more}. Delete each with `rostra acl token delete`, or run `{command}`,"
+            f" which deletes any method of that name in the primary {primary} and all these tokens"
+        )
+
+
+def _may_be_of(tables: Tables, method: MethodRow, token: TokenRow) -> bool:
+    """Return whether a secondary's auth method may have created a global token, while this site was the primary.
+
+    Another primary has created the token if both its time and its index lie in that primary's epoch.
+    """
+    site = tables.cluster.rows[""].datacenter
+    lineage = stored_lineage(tables)
+    token_epoch = max((epoch for epoch, began_ms, _ in lineage.terms if 0 < began_ms <= token.created_ms), default=0)
+    was_primary = method.locality == "global"
+    for (datacenter, _, epoch), first, last, _ in lineage.spans:
+        if datacenter == site:
+            was_primary = True
+        elif epoch == token_epoch and first <= token.create_index <= last:
+            return False
+    return was_primary and token.create_index > method.create_index
 
 
 class SetBinding(Struct, AclCommand, frozen=True):

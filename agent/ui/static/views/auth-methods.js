@@ -43,7 +43,7 @@ export function AuthMethod({ name }) {
       Type: method.Type,
       "Display name": text(method.DisplayName),
       Description: text(method.Description),
-      "Maximum token TTL": text(method.MaxTokenTTL),
+      "Maximum token TTL": text(method.MaxTokenTTL ?? (method.Type === "oidc" ? "12h (default)" : undefined)),
       "Token locality": method.TokenLocality ?? "local",
       "Token name format": method.TokenNameFormat && code(method.TokenNameFormat),
     }} /><//>
