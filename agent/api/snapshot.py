@@ -24,7 +24,7 @@ from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Handler, Request, Response, Route, json_response
 from rostra.server.state.engine.resource import parts
 from rostra.wire.archive import PIECE_BYTES, STATE_BYTES_MAX, Archive, ArchiveWriter, Origin
-from rostra.wire.conventions.site_changes import describe, to_json
+from rostra.wire.conventions.site_changes import describe, describe_revoked, to_json
 from rostra.wire.errors import Conflict
 from rostra.wire.methods import StreamMethod
 from rostra.wire.methods.backup import SNAPSHOT_PREVIEW, SNAPSHOT_RESTORE, SNAPSHOT_SAVE, RestoreRequest, TokenLoss
@@ -69,7 +69,9 @@ async def restore(request: Request, agent: Agent) -> Response:
 
     Beyond Consul: a corrupted archive is detected before anything is replaced, and no index decreases. At a primary
     with secondaries and at a secondary, a restore that changes ACLs, entries or intentions gets 409 without `?force`.
-    With `?force`, the response lists them in `Sites`. Elsewhere, `X-Rostra-Warnings` names the first few.
+    With `?force`, the response lists them in `Sites`. Elsewhere, `X-Rostra-Warnings` names the first few. With
+    `?check-revocations` and without `?force`, any cluster responds with 409 if the restore would bring back a deleted
+    token, role or policy, or an earlier version of one.
     """
     if request.query.has("stale"):
         raise HttpError(500, "stale not allowed for restore")
@@ -81,7 +83,8 @@ async def restore(request: Request, agent: Agent) -> Response:
         advice = "To restore it anyway, add -force (over HTTP, ?force)"
         if "acl" not in parts(request.query.get("keep")):
             advice = f"To keep the current tokens and policies, add -keep=acl. {advice}"
-        raise Conflict("\n".join(("nothing was restored.", *describe(sites), advice)))
+        reasons = (*describe(sites), *describe_revoked(reply.get("revoked", ())))
+        raise Conflict("\n".join(("nothing was restored.", *reasons, advice)))
     headers = {"X-Consul-Index": str(reply["index"])}
     if request.query.flag("force"):
         return json_response({"Sites": sites}, headers=headers)
@@ -91,14 +94,16 @@ async def restore(request: Request, agent: Agent) -> Response:
 async def preview(request: Request, agent: Agent) -> Response:
     """Compares an archive with the current ACLs, entries and intentions, and changes nothing. Returns `NeedsForce`,
     and in `Sites` what each `Datacenter` would lose (`Lost`) and get back (`Returning`). At a secondary, `KeepsDataOf`
-    names the primary. `TokenLosses` lists the running services and agents that would be left without a token, up to
-    1,024 of `TokenLossCount`.
+    names the primary. `Revoked` names the deleted or changed tokens, roles and policies that would come back.
+    `TokenLosses` lists the running services and agents that would be left without a token, up to 1,024 of
+    `TokenLossCount`.
 
     Beyond Consul: the whole route.
     """
     reply = await _upload(request, agent, SNAPSHOT_PREVIEW)
     sites = to_json(reply["sites"])
     found: dict[str, object] = {"NeedsForce": reply["needs_force"], "KeepsDataOf": reply["kept"], "Sites": sites}
+    found["Revoked"] = reply.get("revoked", [])
     if "token_losses" in reply:  # an older server cannot tell
         found["TokenLosses"] = [_loss_json(loss) for loss in reply["token_losses"]]
         found["TokenLossCount"] = reply["token_loss_count"]
@@ -118,6 +123,7 @@ async def _upload(request: Request, agent: Agent, method: StreamMethod[RestoreRe
     """Verify the archive in the request's body, and send its state to the servers."""
     assert request.pieces is not None
     force = request.query.flag("force")
+    checks_revocations = request.query.flag("check-revocations")
     keep = parts(request.query.get("keep"))
     if agent.restoring.locked():
         raise Conflict("another snapshot is being restored through this agent: wait until that finishes")
@@ -130,6 +136,8 @@ async def _upload(request: Request, agent: Agent, method: StreamMethod[RestoreRe
                 args = RestoreRequest(
                     level=archive.origin.level, cluster_id=archive.origin.cluster_id, keep=keep, force=force
                 )
+                if checks_revocations:
+                    args["check_revocations"] = True
                 state = _in_thread(archive.state())
                 return await agent.servers.upload(method, args, state, caller=request.caller)
         except OSError as e:
@@ -166,6 +174,6 @@ def _upload_route(path: str, handler: Handler, names: str) -> Route:
 
 ROUTES = (
     Route("GET", "/v1/snapshot", save, acl_write, query=parameters("stale"), streams="answer"),
-    _upload_route("/v1/snapshot", restore, "force keep stale"),
+    _upload_route("/v1/snapshot", restore, "check-revocations force keep stale"),
     _upload_route("/v1/snapshot/preview", preview, "keep"),
 )

@@ -18,6 +18,7 @@ from rostra.server.backup.dump import LOST_WRITES_MAX, DumpReader
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.federation.replication.comparison import differences, listed, pairs_between, summary
 from rostra.server.federation.replication.protocol import Rows
+from rostra.server.methods.restore_revocations import Revocations
 from rostra.server.methods.restore_tokens import token_losses
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -69,11 +70,13 @@ class Restores:
         comparison = await node.read(partial(_Comparison, node, saved), once=True)
         sites = await comparison.sites()
         losses = await token_losses(node, await comparison.acls_afterwards())
+        revoked = await comparison.revoked(is_ours=args["cluster_id"] == node.store.cluster_id)
         await stream.authorize()
         return {
             "sites": sites,
             "needs_force": comparison.is_guarded and bool(sites),
             "kept": comparison.kept,
+            "revoked": revoked,
             "token_losses": losses[:TOKEN_LOSSES_MAX],
             "token_loss_count": len(losses),
         }
@@ -99,14 +102,16 @@ class Restores:
                 log.warn("the snapshot's token secrets open only with its cluster's `encrypt`; they cannot be shown")
             is_ours = args["cluster_id"] == node.store.cluster_id
             command = ReplaceState(upload, chunks, 0 if is_ours else reader.index + LOST_WRITES_MAX)
-            index, sites = await self._replace(command, saved, force=args.get("force") is True)
+            reply = await self._replace(command, saved, args)
+            index = reply["index"]
         finally:
             if chunks and not index:
                 with suppress(RostraError):  # otherwise the leader drops it later
                     await node.own_write(DropStagedState(upload), hold_s=2)
         if "force" in args:
-            return {"index": index, "sites": sites}
+            return reply
         if not index:
+            sites = [SiteChanges(*site) for site in reply["sites"]]
             raise Conflict(
                 f"nothing was restored: in {', '.join(site.datacenter for site in sites)}, the snapshot would"
                 f" {summary(sites[0])}. Use `rostra snapshot restore -force` through an upgraded agent"
@@ -119,25 +124,32 @@ class Restores:
             raise level.too_early("this snapshot", args["level"])
         return DumpReader(level.in_force, args["keep"], secrets)
 
-    async def _replace(self, command: ReplaceState, saved: _SavedRows, *, force: bool) -> tuple[int, list[SiteChanges]]:
-        """Return the index of the restored state, or 0 if the restore needs `force`, and the changes at each site."""
+    async def _replace(self, command: ReplaceState, saved: _SavedRows, args: RestoreRequest) -> Restored:
+        """Replace the state, unless that needs `force`."""
         node = self._node
+        force = args.get("force") is True
+        checks_revocations = "force" in args and args.get("check_revocations") is True and "acl" not in args["keep"]
         for _ in range(COMPARISONS_MAX):
             await node.barrier("default")
             comparison = await node.read(partial(_Comparison, node, saved), once=True)
             has_lineage = node.level.in_force >= LINEAGE_LEVEL
-            if force or not comparison.is_guarded:
-                index = await node.own_write(
-                    replace(command, followers=comparison.secondaries if has_lineage else None)
-                )
+            compared_at = last_replicated_change(node.tables) if has_lineage else 0
+            if comparison.is_guarded and not force:
+                if sites := await comparison.sites():
+                    return {"index": 0, "sites": sites}
+                if index := await node.own_write(replace(command, compared_at=compared_at)):
+                    return {"index": index, "sites": []}
+                continue
+            if force or not checks_revocations:
+                compared_at = 0
+            elif revoked := await comparison.revoked(is_ours=args["cluster_id"] == node.store.cluster_id):
+                return {"index": 0, "sites": [], "revoked": revoked}
+            followers = comparison.secondaries if has_lineage else None
+            if index := await node.own_write(replace(command, compared_at=compared_at, followers=followers)):
                 with suppress(RostraError):
                     await node.at_least(index)
-                return index, await comparison.sites()  # of the replaced tables, which now have every last write
-            compared_at = last_replicated_change(node.tables) if has_lineage else 0
-            if sites := await comparison.sites():
-                return 0, sites
-            if index := await node.own_write(replace(command, compared_at=compared_at)):
-                return index, []
+                sites = await comparison.sites()  # of the replaced tables, which now have every last write
+                return {"index": index, "sites": sites}
         raise Conflict("nothing was restored: ACLs kept changing during the comparison. Try again, or use -force")
 
 
@@ -157,7 +169,7 @@ class _SavedRows:
     """Collects a snapshot's rows of the compared tables."""
 
     def __init__(self, tables: Tables) -> None:
-        names = (*_COMPARED, "suspended_tokens")
+        names = (*_COMPARED, "suspended_tokens", "acl")
         self._tables = {table_of(tables, name).name: (name, table_of(tables, name)) for name in names}
         self._rows: dict[str, dict[Any, Any]] = {name: {} for name in names}
 
@@ -184,11 +196,12 @@ class _Comparison:
         self._node = node
         self._saved = dict(saved.restored())
         self._suspended = self._saved.pop("suspended_tokens", {})
+        self._acl = self._saved.pop("acl", {}).get("")
         self._current = {name: table_of(tables, name).rows for name in self._saved}
         self.secondaries = () if followed(tables) else tuple(secondaries(tables))
         #: The primary whose data the restore leaves as it is, or "".
         self.kept = followed(tables) if keeps_replicated(tables) else ""
-        #: True if differences need `force`. A cluster on its own is restored without, as in Consul.
+        #: True if every difference needs `force`. In a cluster on its own, only `check_revocations` refuses some.
         self.is_guarded = bool(self.secondaries) or has_reached_primary(tables)
 
     async def sites(self) -> list[SiteChanges]:
@@ -203,6 +216,12 @@ class _Comparison:
         elsewhere = await listed("", shared)
         sites = [here, *(elsewhere._replace(datacenter=name) for name in self.secondaries)]
         return [site for site in sites if not site.is_empty]
+
+    async def revoked(self, *, is_ours: bool) -> list[str]:
+        """Name the deleted or changed tokens, roles and policies that would come back."""
+        restored = await self.acls_afterwards()
+        revocations = await self._node.read(partial(Revocations, is_ours=is_ours), once=True)
+        return await revocations.undone_by(restored, self._acl, self._node.wall_ms())
 
     async def acls_afterwards(self) -> Rows:
         """Return the tokens, roles and policies as they would be after the restore, or {} if it keeps them all."""

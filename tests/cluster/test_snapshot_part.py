@@ -111,16 +111,3 @@ async def test_entry_and_policy_are_restored_alone(api: Api, snapshot: Any) -> N
     assert "-Name: renamed" in await snapshot("restore", "-policy=reader")
     assert (await api.get(listing)).json == ["a"]
     assert "has no policy" in await snapshot("restore", "-policy=typo", status=1)
-
-
-async def test_tokens_that_come_back_are_counted_and_named_before_the_restore(api: Api, snapshot: Any) -> None:
-    accessors = [(await manage(api, "PUT", "acl/token", {}))["AccessorID"] for _ in range(15)]
-    await snapshot("save")
-    for accessor in accessors[1:]:
-        await manage(api, "DELETE", f"acl/token/{accessor}")
-
-    assert "brings back" not in await snapshot("restore", "-preview", "-keep=acl")
-    for flags in (["-preview"], []):
-        _, _, warning = (await snapshot("restore", *flags)).partition("the restore brings back 14 tokens")
-        listed = warning.partition("-keep=acl")[0]
-        assert [accessor for accessor in accessors if accessor in listed] == accessors[1:]

@@ -24,6 +24,13 @@ def to_json(sites: Iterable[Sequence[Any]]) -> list[dict[str, Any]]:
     return [dict(zip(("Datacenter", "Lost", "Returning", "Waits"), site)) for site in sites]
 
 
+def describe_revoked(names: Sequence[str]) -> Iterator[str]:
+    """Yield the lines that list the deleted or changed tokens, roles and policies which a restore would bring back."""
+    if names:
+        yield "The restore would bring back these, which may undo revocations:"
+        yield from (f"  {name}" for name in names)
+
+
 def describe(
     sites: Iterable[Mapping[str, Any]], *, is_done: bool = False, names_max: int | None = None
 ) -> Iterator[str]:

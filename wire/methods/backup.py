@@ -10,11 +10,21 @@ SaveRequest = TypedDict("SaveRequest", {"mode": str})
 #: Stream a packed map of metadata, and then a dump of the state at one index.
 SNAPSHOT_SAVE = StreamMethod[SaveRequest, None]("snapshot.save")
 
-RestoreRequest = TypedDict(
-    "RestoreRequest", {"level": int, "cluster_id": str, "keep": Sequence[str], "force": NotRequired[bool]}
-)
-#: `sites` are `SiteChanges`. `index` is 0 if they need `force`, so that nothing was restored.
-Restored = TypedDict("Restored", {"index": int, "sites": Sequence[Sequence[Any]]})
+
+class RestoreRequest(TypedDict):
+    level: int
+    cluster_id: str
+    keep: Sequence[str]
+    force: NotRequired[bool]
+    check_revocations: NotRequired[bool]  # if true, undoing a revocation needs `force`
+
+
+class Restored(TypedDict):
+    index: int  # 0 if the restore needs `force`, so that nothing was restored
+    sites: Sequence[Sequence[Any]]  # `SiteChanges`
+    revoked: NotRequired[Sequence[str]]  # the objects because of which `check_revocations` has refused the restore
+
+
 #: Replace the state with an uploaded dump. The reply is only the index of the new state if the request lacks the key
 #: `force`, or if the server is below feature level 6.
 SNAPSHOT_RESTORE = StreamMethod[RestoreRequest, int | Restored]("snapshot.restore")
@@ -27,6 +37,7 @@ class RestorePreview(TypedDict):
     sites: Sequence[Sequence[Any]]
     needs_force: bool
     kept: str  # the primary whose data a restore at this secondary leaves as it is, or ""
+    revoked: NotRequired[Sequence[str]]  # the deleted or changed tokens, roles and policies that would come back
     token_losses: NotRequired[Sequence[TokenLoss]]  # the first ones
     token_loss_count: NotRequired[int]
 

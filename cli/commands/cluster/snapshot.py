@@ -24,7 +24,8 @@ from rostra.cli.commands.cluster.snapshot_agent import run
 from rostra.cli.errors import Failed, UsageError, failing, failing_on_os_error
 from rostra.cli.output import as_json, columns, note, progress, say, warn, wide_columns
 from rostra.cli.stop_signals import unwinding_on_stop
-from rostra.wire.conventions.site_changes import describe
+from rostra.runtime.consul_version import is_called_consul
+from rostra.wire.conventions.site_changes import describe, describe_revoked
 from rostra.wire.errors import RostraError
 
 if TYPE_CHECKING:
@@ -81,9 +82,14 @@ def _restore(call: Call) -> None:
         if call["preview"]:
             _preview(call, file)
             return
-        if "acl" not in call["keep"].split(","):
-            _warn_of_tokens(call, file)
-        query = {"keep": call["keep"]} | ({"force": "true"} if call["force"] else {})
+        keeps_acls = "acl" in call["keep"].split(",")
+        if not keeps_acls:
+            _warn_of_token_losses(call, file)
+        query = {"keep": call["keep"]}
+        if call["force"]:
+            query["force"] = "true"
+        elif not keeps_acls and not is_called_consul():
+            query["check-revocations"] = "true"
         with failing("Error restoring snapshot"):
             reply = call.client.upload(path("snapshot"), file, query, within_s=RESTORE_S)
     for line in describe(call.client.decoded(reply)["Sites"], is_done=True) if reply.body else reply.warnings:
@@ -91,34 +97,18 @@ def _restore(call: Call) -> None:
     say("Restored snapshot")
 
 
-def _warn_of_tokens(call: Call, file: IO[bytes]) -> None:
-    """Print the tokens that come back, and the services that lose theirs. A failure must not prevent the restore."""
+def _warn_of_token_losses(call: Call, file: IO[bytes]) -> None:
+    """Print the services that lose their token. A failure must not prevent the restore."""
     if not file.seekable():
         return
     with suppress(Failed):  # an older agent lacks the route, and the restore reports any other error
-        for line in _token_warnings(_upload_for_preview(call, file)):
+        for line in _token_losses(_upload_for_preview(call, file)):
             note(line)
     file.seek(0)
 
 
-def _token_warnings(compared: Any) -> Iterator[str]:
-    """Yield the lines about the tokens of a preview, with the remedy."""
-    lines = [*_returning_tokens(compared), *_token_losses(compared)]
-    yield from lines
-    if lines:
-        yield "To keep the current tokens and policies, restore with -keep=acl."
-
-
-def _returning_tokens(compared: Any) -> Iterator[str]:
-    names = (name for site in compared.get("Sites", ()) for name in site["Returning"])
-    if tokens := dict.fromkeys(name for name in names if name.startswith("token ")):
-        count = "1 token" if len(tokens) == 1 else f"{len(tokens)} tokens"
-        yield f"Warning: the restore brings back {count}, which may have been revoked:"
-        yield from (f"  {name}" for name in tokens)
-
-
 def _token_losses(compared: Any) -> Iterator[str]:
-    """Yield the lines that list the `TokenLosses` of a preview."""
+    """Yield the lines that list the `TokenLosses` of a preview, with the remedy."""
     losses = compared.get("TokenLosses", ())
     headings = {
         True: "Warning: the restore leaves these running services and agents without a working token:",
@@ -130,6 +120,8 @@ def _token_losses(compared: Any) -> Iterator[str]:
             yield f"  {loss['ServiceID'] or 'the agent'} on {loss['Node']} (token {loss['AccessorID']})"
     if losses and (more := compared["TokenLossCount"] - len(losses)):
         yield f"  and {more} more"
+    if losses:
+        yield "To keep the current tokens and policies, restore with -keep=acl."
 
 
 def _restore_part(call: Call, flags: list[str]) -> None:
@@ -175,7 +167,8 @@ def _preview(call: Call, file: IO[bytes]) -> None:
         say(line)
     if same := [kind for kind, each in lines.items() if not each]:
         say(f"Unchanged: {', '.join(same)}")
-    for line in (*describe(compared.get("Sites", ())), *_token_warnings(compared)):
+    revoked = compared.get("Revoked", ())
+    for line in (*describe(compared.get("Sites", ())), *describe_revoked(revoked), *_token_losses(compared)):
         say(line)
     for line in losses(now.tables, saved.tables, keeps_replicated=bool(compared.get("KeepsDataOf"))):
         note(line)
@@ -183,6 +176,8 @@ def _preview(call: Call, file: IO[bytes]) -> None:
         note(f"This datacenter keeps its current copy of the ACLs, entries and intentions of {primary}.")
     if compared.get("NeedsForce"):
         note("The restore needs -force.")
+    elif revoked and not is_called_consul():
+        note("The restore needs -force, or -keep=acl.")
     note("This is a preview: nothing was restored")
 
 
@@ -432,7 +427,7 @@ value, so it gets mode 0600. The CAs' private keys are encrypted or left out. To
             Flag("entry", "Restore only this configuration entry, as KIND/NAME.", default=""),
             Flag("policy", "Restore only the ACL policy with this name or ID.", default=""),
             Flag("preview", "Show what would change, and change nothing.", "switch"),
-            Flag("force", "At a primary or secondary, restore even if ACLs, entries or intentions change.", "switch"),
+            Flag("force", "Restore even if that undoes revocations, or other changes at a linked site.", "switch"),
         ),
         http_flags="server",
         max_args=1,
@@ -441,8 +436,12 @@ Replaces the cluster's data atomically on all servers. A damaged file is refused
 are lost, use `rostra recover rebuild` instead. A restore at a primary also rolls back its secondaries. A secondary
 keeps what its primary owns. A full restore refuses -stale.
 
-The services and checks that agents have registered stay as they are. Without -keep=acl, the command first lists the
-tokens that come back and the running services that lose their token, and then restores. -preview only lists them.
+A restore needs -keep=acl or -force if it would bring back a deleted token, role or policy, or an earlier version of
+one. Under the name `consul`, it needs neither. At a primary with secondaries and at a secondary, any change of ACLs,
+entries or intentions needs -force.
+
+The services and checks that agents have registered stay as they are. Without -keep=acl, tokens that are newer than the
+snapshot stop working, and the command first lists the running services that use one. -preview only lists them.
 
 With one of -prefix, -entry and -policy, everything else stays as it is, and the token needs permission only for that
 part. -keep and -force are then refused, and so is a restore that would change a locked key.

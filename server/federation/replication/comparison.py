@@ -36,7 +36,7 @@ async def differences(pairs: Iterable[Difference], now_ms: int) -> list[Differen
         for pair in part:
             if pair[0] != pair[1]:
                 old, new = (row if _has_effect(row, now_ms) else None for row in pair)
-                if _content(old) != _content(new):
+                if content_of(old) != content_of(new):
                     found.append((old, new))
     return found
 
@@ -73,7 +73,7 @@ async def listed(site: str, found: Iterable[Difference], *, waits: bool = False)
                 returning.append(f"{_name(new)} ({_action(new)})")
             elif old is None:
                 returning.append(_name(new))
-    return SiteChanges(site, _limited(lost), _limited(returning), waits)
+    return SiteChanges(site, limited(lost), limited(returning), waits)
 
 
 def summary(changes: SiteChanges) -> str:
@@ -86,7 +86,8 @@ def _first(names: Sequence[str]) -> str:
     return ", ".join(names[:SUMMARIZED_MAX]) + (" and more" if len(names) > SUMMARIZED_MAX else "")
 
 
-def _limited(names: list[str]) -> list[str]:
+def limited(names: list[str]) -> list[str]:
+    """Return the names as a reply lists them: sorted, printable and limited in number."""
     return list(map(printable, first_lines(sorted(names), LISTED_MAX)))
 
 
@@ -97,11 +98,21 @@ def _has_effect(row: object, now_ms: int) -> bool:
 def _name(row: object) -> str:
     """Name an object that an operator has created or changed, or return ""."""
     match row:
-        case PolicyRow() if row.id not in (MANAGEMENT, READ_ONLY):
+        case PolicyRow() if row.id in (MANAGEMENT, READ_ONLY):
+            return ""
+        case TokenRow() if row.accessor == ANONYMOUS and not (row.policies or row.roles or row.identities):
+            return ""
+    return name_of(row)
+
+
+def name_of(row: object) -> str:
+    """Name the object that a row stores, or return "" if it stores none."""
+    match row:
+        case PolicyRow():
             return f"policy {row.name}"
         case RoleRow():
             return f"role {row.name}"
-        case TokenRow() if row.accessor != ANONYMOUS or row.policies or row.roles or row.identities:
+        case TokenRow():
             return f"token {row.accessor}" + (f' "{row.description[:60]}"' if row.description else "")
         case IntentionRow():
             return f"intention {row.source} => {row.destination}"
@@ -118,5 +129,6 @@ def _action(row: IntentionRow) -> str:
     return "HTTP rules" if row.permissions or row.jwt else row.action
 
 
-def _content(row: Any) -> list[object]:
+def content_of(row: Any) -> list[object]:
+    """Return the fields that say what a row does."""
     return [] if row is None else [value for field, value in zip(row._fields, row) if field not in _HISTORY]

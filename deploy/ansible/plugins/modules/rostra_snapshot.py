@@ -30,6 +30,10 @@ options:
     elements: str
     choices: [acl, ca, operator]
     default: []
+  force:
+    description: Restore even if that brings back deleted or changed tokens, roles or policies, or rolls back linked sites.
+    type: bool
+    default: false
   program:
     description: The program, as a name on the path or as a path.
     type: path
@@ -80,6 +84,7 @@ def main():
             "path": {"type": "path", "required": True},
             "state": {"type": "str", "choices": ["saved", "restored"], "default": "saved"},
             "keep": {"type": "list", "elements": "str", "choices": ["acl", "ca", "operator"], "default": []},
+            "force": {"type": "bool", "default": False},
             "program": {"type": "path", "default": "rostra"},
         },
         supports_check_mode=True,
@@ -109,9 +114,10 @@ def main():
     lines = [line for line in (differences or "").splitlines() if not line.startswith("Unchanged: ")]
     changed = differences is None or bool(lines)
     if changed and not module.check_mode:
-        done, why = run("save") if is_save else run("restore", *keep)
+        force = ["-force"] if given["force"] else []
+        done, why = run("save") if is_save else run("restore", *keep, *force)
         if done is None:
-            module.fail_json(msg=f"snapshot {path}: {why}")
+            module.fail_json(msg=f"snapshot {path}: {why}".replace("add -force", "set force: true"))
     text = "".join(f"{line}\n" for line in lines)
     heads = {"before_header": path, "after_header": "the cluster"}
     if not is_save:

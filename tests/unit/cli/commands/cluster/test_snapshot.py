@@ -139,7 +139,6 @@ def test_a_preview_changes_nothing(rostra_cli: Any, agent: Agent, data: bytes, l
     agent.on("PUT", f"{SNAPSHOT}/preview", {"NeedsForce": True, "KeepsDataOf": "", "Sites": sites})
     done = rostra_cli("snapshot", "restore", "-preview", str(file))
     assert "In dc1, dc2, these would appear or come back:\n  token t\n" in done.out
-    assert "the restore brings back 1 token, which may have been revoked:\n  token t\n" in done.out
     assert "needs -force" in done.err
     assert done.out.splitlines()[:2] == ["kv: 1 added", "  + b"]
     assert [(asked.method, asked.path) for asked in agent.asked] == [("GET", SNAPSHOT), ("PUT", f"{SNAPSHOT}/preview")]
