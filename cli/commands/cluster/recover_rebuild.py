@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from rostra.cli.api import Json
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.commands.cluster import recover_compare
 from rostra.cli.commands.cluster.recovery_key import KEY_FLAG
@@ -32,6 +33,7 @@ from rostra.wire.conventions.site_changes import describe, to_json
 if TYPE_CHECKING:
     from rostra.agent.config import Config
     from rostra.server.backup.rebuild import Rebuild
+    from rostra.server.backup.verify import Saved
     from rostra.server.members.bootstrap_file import ServerInfo
     from rostra.server.state.tables import Tables
 
@@ -57,7 +59,6 @@ def _rebuild(call: Call) -> None:
     with failing("Nothing was changed"), failing_on_local_error():
         saved = opened_with_key(call)
         origin = saved.origin
-        losses = recover_compare.compare(saved, call["client-report"])
         config, new_text = _configuration(call, saved.tables, origin.datacenter)
         rebuild = Rebuild(saved, config.hold)
         _check_configuration(call, config, rebuild, origin.datacenter)
@@ -65,7 +66,7 @@ def _rebuild(call: Call) -> None:
         rebuild.check_name(config.node_name)
         set_source(config.bind_addr)
         _check_no_server_runs(rebuild, origin.cluster_id)
-        about_sites = _compare_with_linked_sites(rebuild, force=call["force"])
+        about_sites, losses = _compare_with_survivors(call, saved, rebuild)
         tokens = _add_tokens(call, config, rebuild)
         others = 0 if call["no-join-token"] else len(rebuild.lost) - 1
         invitation = rebuild.add_join_token(others) if others > 0 else b""
@@ -256,6 +257,26 @@ def _check_no_server_runs(rebuild: Rebuild, cluster_id: str) -> None:
         )
 
 
+def _compare_with_survivors(call: Call, saved: Saved, rebuild: Rebuild) -> tuple[list[str], Json]:
+    """Return the effect on linked sites, and what the clients lose. Without -force, fail if a protection would end.
+
+    One failure has all reasons, because -force overrides them all.
+    """
+    about_sites = []
+    reasons = []
+    try:
+        about_sites = _compare_with_linked_sites(rebuild, force=call["force"])
+    except Failed as e:
+        reasons.append(e.message)
+    losses = recover_compare.compare(saved, call["client-report"])  # `saved` may now have a primary's newer data
+    if losses["Denies"] and not call["force"]:
+        lines = recover_compare.describe(losses)
+        reasons += ["the rebuild would end denies.", *lines, "After that, or to end these denies, add -force."]
+    if reasons:
+        raise Failed(joined(reasons))
+    return about_sites, losses
+
+
 def _compare_with_linked_sites(rebuild: Rebuild, *, force: bool) -> list[str]:
     """Return the lines that describe the effect on linked sites. Without `force`, fail if one may be newer."""
     import asyncio
@@ -350,7 +371,7 @@ COMMAND = Command(
         Flag("start", "Start the agent in the background, as `rostra init -start` does.", "switch"),
         Flag("no-join-token", "Do not create a join token for the other servers.", "switch"),
         Flag("client-report", "A file from `recover report`, to list what the snapshot lacks. Repeatable.", "texts"),
-        Flag("force", "Rebuild even if a linked datacenter may have newer ACLs, entries or intentions.", "switch"),
+        Flag("force", "Rebuild even if a linked datacenter may have newer data, or a client a newer deny.", "switch"),
     ),
     http_flags="agent",
     max_args=1,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -13,6 +14,8 @@ from typing import Any
 
 import pytest
 
+from rostra.acl.permission import HttpIntention
+from rostra.agent.views.inbound_rules import FIELDS
 from rostra.runtime.storage.recovery_key import RecoveryKey
 from rostra.runtime.tls.link_ca import create_link_ca
 from rostra.server.backup.dump import sealed
@@ -118,6 +121,31 @@ def site(tmp_path: Path, rostra_cli: Any) -> Iterator[Site]:
         found.save()
         KEY.write(tmp_path / "recovery.key")
         yield found
+
+
+def client_report(site: Site, *, denies_web: bool) -> str:
+    """Return the flag for a report of a client that allows all calls to `db` by default."""
+    intentions = [dict(zip(FIELDS, HttpIntention("web", "db", "deny")))] if denies_web else []
+    rules = {"Intentions": intentions, "Datacenters": [], "Peers": []}
+    report = {"Node": "c1", "Datacenter": "dc1", "DefaultAllow": True, "Destinations": {"db": rules}}
+    (site.directory / "c1.json").write_text(json.dumps(report | {"Services": [{"ID": "newer", "AccessorID": ""}]}))
+    return f"-client-report={site.directory}/c1.json"
+
+
+def test_a_rebuild_that_ends_a_clients_deny_needs_force(site: Site) -> None:
+    report = client_report(site, denies_web=True)
+
+    refused = site.rebuild(report)
+
+    assert refused.status == 1
+    assert "  web => db (c1)\n" in refused.err
+    assert "add -force" in refused.err
+    assert not (site.directory / "data").exists()
+    assert site.rebuild(report, "-force").status == 0
+
+
+def test_a_rebuild_that_only_lacks_a_clients_service_needs_no_flag(site: Site) -> None:
+    assert site.rebuild(client_report(site, denies_web=False)).status == 0
 
 
 def test_a_snapshot_reveals_no_key_without_the_recovery_key(site: Site) -> None:
