@@ -15,6 +15,7 @@ from rostra.server.state.engine.transaction import Tables, View
 from rostra.server.state.federation.imported import ImportedGateways
 from rostra.server.state.federation.link import ACTIVE
 from rostra.server.state.federation.link_withdrawal import is_optional
+from rostra.server.state.federation.local_override import blocked_tokens
 from rostra.server.state.federation.mesh_gateway import MeshGateways
 from rostra.server.state.federation.outdated_nodes import is_outdated, mesh_instances_on
 from rostra.wire.caller import Caller
@@ -36,7 +37,7 @@ def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
         return {
             "level": tables.level,
             "primary": primary.datacenter if primary is not None else "",
-            "blocked_tokens": len(tables.blocks.rows),
+            "blocked_tokens": len(blocked_tokens(tables)),
             "local_denies": len(tables.denies.rows),
             "outdated_nodes": outdated,
             "optional_links": [row.name for row in tables.links.rows.values() if is_optional(tables, row)],

@@ -128,12 +128,12 @@ class Federation:
     def _add_failover(self, node: ServerNode, peers: Peers, authorizers: TokenAuthorizers | None) -> None:
         connections = self.connections
         replication = self.replication
-        overrides = Overrides(node, connections, replication.secondary)
+        overrides = Overrides(node, connections)
         succession = self.succession = Succession(node, connections, replication, has_acls=authorizers is not None)
         promotions = Promotions(node, connections, self.router, self.outbound, replication, authorizers)
         follows = Follows(node, connections, replication, succession, peers, self.dns_token.create_for_local_agents)
         self.table |= overrides.table | promotions.table | follows.table
-        self.tasks |= {"obsolete blocks": overrides.drop_obsolete_blocks, "succession": succession.run}
+        self.tasks["succession"] = succession.run
         self.tasks["abandoned handovers"] = promotions.resume_writes
         self.metrics.append(overrides.samples)
 

@@ -25,6 +25,7 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.transaction import UnfilteredQuery
 from rostra.server.state.store import StoreLookups
+from rostra.server.state.federation.local_override import is_blocked
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 from rostra.wire.reasons import Reason
@@ -136,11 +137,11 @@ class TokenAuthorizers:
         accessor = tables.accessors.get(stored_hash(tables, caller.token))
         if accessor is None:
             raise Denied("ACL not found", Reason.UNKNOWN_TOKEN)
-        if accessor in tables.blocks.rows:
+        row = tables.tokens.rows[accessor]
+        if is_blocked(tables, row):
             raise TokenBlocked(
                 f"Permission denied: the token with AccessorID '{accessor}' is blocked in {self._datacenter}"
             )
-        row = tables.tokens.rows[accessor]
         if row.expires_ms and (late_ms := self._wall() * 1000 - row.expires_ms) >= 0:
             raise Denied(
                 f"ACL not found: the token with AccessorID '{accessor}' expired {late_ms / 1000:.0f} s ago",

@@ -461,6 +461,6 @@ async def test_secondary_blocks_the_global_tokens_of_a_removed_node(site: Site) 
     report = await site.revoke("a")
 
     assert outcomes(report)[""] == outcomes(report)["service web on node a"] == "blocked"
-    assert {token["accessor"] for token in report["tokens"] if token["outcome"] == "blocked"} == set(
-        site.tables.blocks.rows
-    )
+    assert {token["accessor"] for token in report["tokens"] if token["outcome"] == "blocked"} == {
+        row.accessor for row in site.tables.blocks.rows.values()
+    }

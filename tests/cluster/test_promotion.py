@@ -90,7 +90,7 @@ async def test_overrides_apply_while_cut_off_and_are_offered_to_the_primary(tmp_
         assert "is blocked in dc2" in (await dc2.call("GET", "/v1/kv/a?dc=dc1", None, blocked)).text
 
         await manage(dc1, "DELETE", f"acl/token/{token['AccessorID']}")
-        await eventually(lambda: not sites["dc2"].leader().node.tables.blocks.rows, what="the block ends")
+        await sites.converged("dc2")
         assert [one["Kind"] for one in await manage(dc2, "GET", "operator/overrides")] == ["intention"]
 
 

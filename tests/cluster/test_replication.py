@@ -318,7 +318,7 @@ async def test_revoking_a_node_at_a_secondary_blocks_its_global_agent_token(tmp_
 
         await secondary.parts.leader.health.revoke("c1")
 
-        assert list(secondary.node.tables.blocks.rows) == ["dc2"]
+        assert [row.accessor for row in secondary.node.tables.blocks.rows.values()] == ["dc2"]
 
 
 async def test_revoking_a_node_deletes_each_kind_of_its_agent_tokens_and_no_other(tmp_path: Path) -> None:

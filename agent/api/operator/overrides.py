@@ -52,7 +52,7 @@ async def list_offered(request: Request, agent: Agent) -> Response:
 
 
 async def block_token(request: Request, agent: Agent) -> Response:
-    """Blocks a token in this datacenter, until it is unblocked or deleted. Returns false if it was already blocked."""
+    """Blocks a token in this datacenter, until it is unblocked. Returns false if it was already blocked."""
     command = BlockToken(request.params["accessor"].lower())
     return json_response(await agent.servers.write(command, caller=request.caller))
 

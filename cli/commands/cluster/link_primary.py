@@ -159,10 +159,10 @@ COMMANDS = {
         _block,
         (_ACCESSOR,),
         http_flags="agent",
-        text="It works without the primary. Blocking a token needs acl:write, and ends when the token is"
-        " deleted. Blocking calls needs permission to write that intention, wins over every intention,"
-        " closes open connections, and stays until you remove it. SRC and DST may be"
-        " '*'.",
+        text="It works without the primary, and a block stays until you remove it. Blocking a token needs acl:write."
+        " The block of a deleted token is not listed, but applies again if a restore brings the token back."
+        " Blocking calls needs permission to write that intention, wins over every intention, and"
+        " closes open connections. SRC and DST may be '*'.",
         max_args=None,
         example="rostra link block -accessor-id=6a1253d2-1785-24fd-91c2-f8e78c745511\nrostra link block web db",
     ),

@@ -28,6 +28,7 @@ from rostra.server.state.access.workload_tokens import (
 )
 from rostra.server.state.federation.lineage import AcceptPosition, stored_lineage, unshared_since_rebuild
 from rostra.server.state.federation.link import ACCEPTED
+from rostra.server.state.federation.local_override import blocked_tokens
 from rostra.server.state.federation.primary import followed, has_reached_primary, secondaries
 from rostra.server.state.federation.promotion import ChangePrimary
 from rostra.wire.bounds import DATACENTER_CHARS_MAX
@@ -123,7 +124,7 @@ class Follows:
         """Return the tokens of agents and services that become local, and the differences that then remain."""
         if (may_keep := self._rule_for_keeping(other, own_secondaries)) is None:
             return [], other.differences
-        blocked = set(self._node.tables.blocks.rows)
+        blocked = {token.accessor for token in blocked_tokens(self._node.tables)}
         kept = []
         remaining: list[Difference] = []
         async for part in in_slices(other.differences):

@@ -1,11 +1,10 @@
-"""Reports a secondary's local overrides to its primary, and ends the blocks of tokens that have been deleted.
+"""Reports a secondary's local overrides to its primary.
 
 The report is a key of the site card. The primary only shows it: an operator decides what becomes global.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -13,31 +12,19 @@ from rostra.acl.authorizer import Authorizer
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.metrics import Sample
-from rostra.server.federation.replication.secondary import Secondary
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import checked_by_handler, handle, method_table
-from rostra.server.state.engine.effects import Effects, PermissionsChanged, may_include
 from rostra.server.state.federation.link import ACCEPTED
-from rostra.server.state.federation.local_override import (
-    INTENTION,
-    OVERRIDES_MAX,
-    TOKEN,
-    DropObsoleteBlocks,
-    name_problem,
-    obsolete_blocks,
-)
-from rostra.server.state.federation.primary import followed, has_reached_primary
+from rostra.server.state.federation.local_override import INTENTION, OVERRIDES_MAX, TOKEN, blocked_tokens, name_problem
+from rostra.server.state.federation.primary import followed
 from rostra.wire.caller import Caller
-from rostra.wire.errors import RostraError
 from rostra.wire.methods import NoArguments
 from rostra.wire.methods.primary import OVERRIDES_OFFERED
 
 log = get("link")
 
 CARD_KEY = "overrides"
-#: While a block is obsolete, each server checks this often whether it may drop it now.
-RETRY_S = 1.0
 _ACCESSOR_CHARS_MAX = 256
 
 #: (TOKEN, accessor) or (INTENTION, source, destination).
@@ -67,54 +54,27 @@ def _is_accessor(text: str) -> bool:
 class Overrides:
     """The local overrides of this site, and those that its secondaries offer."""
 
-    def __init__(self, node: ServerNode, connections: LinkConnections, secondary: Secondary) -> None:
+    def __init__(self, node: ServerNode, connections: LinkConnections) -> None:
         self._node = node
-        self._secondary = secondary
         self._offers: dict[str, tuple[Offer, ...]] = {}  # by datacenter, from its latest card
-        self._is_due = asyncio.Event()
         self._logged = RateLimited(log, 60.0)
         self.table = method_table(handle(OVERRIDES_OFFERED, self._list_offered, checked_by_handler))
         connections.card_keys[CARD_KEY] = self._own
         connections.on_card(self._card_arrived)
-        node.observers.add("obsolete blocks", self._on_effects)
 
     def samples(self) -> Iterator[Sample]:
         tables = self._node.tables
-        count = len(tables.blocks.rows) + len(tables.denies.rows)
+        count = len(blocked_tokens(tables)) + len(tables.denies.rows)
         if count or tables.links.rows:
             yield Sample("link.local_overrides", count, self._node.datacenter)
         for datacenter, offers in self._of_secondaries().items():
             yield Sample("link.local_overrides", len(offers), datacenter)
 
-    async def drop_obsolete_blocks(self) -> None:
-        """Remove each block once its token is deleted, by replication or at this site.
-
-        A secondary does so only while it replicates. Its restored snapshot may lack a token that the primary still has,
-        and that token must still be blocked when replication brings it back.
-        """
-        node = self._node
-        while True:
-            self._is_due.clear()
-            if not obsolete_blocks(node.tables):
-                await self._is_due.wait()
-                continue
-            try:
-                if node.is_leader and (self._secondary.is_replicating or not has_reached_primary(node.tables)):
-                    await node.own_write(DropObsoleteBlocks(), hold_s=2)
-                    continue
-            except RostraError as e:
-                log.debug("cannot drop the blocks of deleted tokens yet; retrying", reason=e.message)
-            await asyncio.sleep(RETRY_S)
-
-    def _on_effects(self, effects: Effects) -> None:
-        if self._node.tables.blocks.rows and may_include(effects, {PermissionsChanged}):
-            self._is_due.set()
-
     def _own(self, datacenter: str) -> list[Offer]:
         tables = self._node.tables
         if datacenter != followed(tables):
             return []
-        tokens = filter(None, map(tables.tokens.get, sorted(tables.blocks.rows)))
+        tokens = blocked_tokens(tables)[:OVERRIDES_MAX]  # a restore can exceed the limit
         blocks = [(TOKEN, token.accessor) for token in tokens if not token.is_local and _is_accessor(token.accessor)]
         return [*blocks, *((INTENTION, *pair) for pair in sorted(tables.denies.rows))]
 

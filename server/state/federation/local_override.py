@@ -3,17 +3,20 @@
 An operator uses them to take a permission away while the primary is unreachable. They have tables of their own, which
 neither replication nor a snapshot restore replaces. `node/authorizers.py` enforces blocks, and the queries of
 `server/state/mesh/intention.py` present denies as intentions.
+
+A restore can bring back any token, so a block outlasts its token. While the token is absent, the block is *dormant*: it
+is not listed or counted. A block belongs to the token's secret, because a service's next token has the same AccessorID.
 """
 
 from __future__ import annotations
 
-from typing import ClassVar, NamedTuple, cast
+from typing import Annotated, ClassVar, NamedTuple, cast
 
 from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, split_source
-from rostra.server.state.access.acl import ANONYMOUS, begun, permissions_changed
+from rostra.server.state.access.acl import ANONYMOUS, TokenRow, begun, permissions_changed
 from rostra.server.state.engine.effects import OverridesChanged
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.resource import Pair, Resource, Table
@@ -27,10 +30,15 @@ from rostra.server.state.engine.transaction import (
     View,
 )
 from rostra.wire.errors import BadRequest, Conflict, NotFound
+from rostra.wire.feature_level import Since
 
 WATCH_KEY = "table:overrides"
 #: The limit on blocked tokens, and the limit on local denies.
 OVERRIDES_MAX = 256
+#: With more dormant blocks than this, a new block displaces the oldest of them.
+DORMANT_MAX = 1024
+#: From this feature level on, a new block has the hash of its token's secret.
+HASH_LEVEL = 12
 #: With this limit on a name, all overrides fit into the site card that reports them to the primary.
 SERVICE_BYTES_MAX = 256
 
@@ -40,11 +48,16 @@ INTENTION = "intention"
 
 
 class BlockRow(NamedTuple):
-    """A token that this site refuses."""
+    """A token that this site refuses. A block without `hash` applies to any token with its AccessorID."""
 
     accessor: str
     created_ms: int = 0
     create_index: int = 0
+    hash: Annotated[str, Since(12)] = ""
+
+    @property
+    def key(self) -> str:
+        return self.hash or self.accessor
 
 
 class DenyRow(NamedTuple):
@@ -57,7 +70,7 @@ class DenyRow(NamedTuple):
 
 
 class BlockToken(Struct, AclCommand, frozen=True):
-    """Refuse a token at this site, until it is unblocked or deleted."""
+    """Refuse a token at this site, until it is unblocked."""
 
     kind: ClassVar[str] = "override.block-token"
     since: ClassVar[int] = 5
@@ -69,12 +82,20 @@ class BlockToken(Struct, AclCommand, frozen=True):
         begun(tables)
         if self.accessor == ANONYMOUS:
             raise BadRequest("the anonymous token cannot be blocked")
-        if self.accessor not in tables.tokens.rows:
+        token = tables.tokens.get(self.accessor)
+        if token is None:
             raise NotFound(f"no token in this datacenter has the AccessorID {self.accessor[:64]!r}")
-        if self.accessor in tables.blocks.rows:
+        if is_blocked(tables, token):
             return False
-        _check_room(len(tables.blocks.rows), "blocked tokens")
-        tx.put(tables.blocks, self.accessor, BlockRow(self.accessor, tx.at_ms, tx.index))
+        row = BlockRow(self.accessor, tx.at_ms, tx.index)
+        if tables.level < HASH_LEVEL:
+            _check_room(len(tables.blocks.rows), "blocked tokens")
+        else:
+            _check_room(len(blocked_tokens(tables)), "blocked tokens")
+            for oldest in _dormant_blocks(tables)[:-DORMANT_MAX]:
+                tx.delete(tables.blocks, oldest.key)
+            row = row._replace(hash=token.hash)
+        tx.put(tables.blocks, row.key, row)
         _blocks_changed(tx)
         return True
 
@@ -88,21 +109,29 @@ class UnblockToken(Struct, AclCommand, frozen=True):
 
     def apply(self, tx: Tx) -> bool:
         """Return True if the token was blocked."""
-        if tx.delete(tx.tables.blocks, self.accessor) is None:
+        tables = tx.tables
+        token = tables.tokens.get(self.accessor)
+        if token is None:
+            rows = [row for row in _dormant_blocks(tables) if row.accessor == self.accessor]
+        else:
+            rows = list(filter(None, map(tables.blocks.get, (token.hash, token.accessor))))
+        if not rows:
             return False
+        for row in rows:
+            tx.delete(tables.blocks, row.key)
         _blocks_changed(tx)
         return True
 
 
 class DropObsoleteBlocks(Struct, ServerCommand, frozen=True):
-    """Remove the blocks of tokens that have been deleted."""
+    """Remove the dormant blocks. Only the leaders of earlier releases propose this."""
 
     kind: ClassVar[str] = "override.drop-obsolete"
     since: ClassVar[int] = 5
 
     def apply(self, tx: Tx) -> None:
-        for accessor in obsolete_blocks(tx.tables):
-            tx.delete(tx.tables.blocks, accessor)
+        for row in sorted(_dormant_blocks(tx.tables)):
+            tx.delete(tx.tables.blocks, row.key)
             _overrides_changed(tx)
 
 
@@ -156,12 +185,18 @@ class LocalOverrides(Struct, PublicQuery, frozen=True):
 
     def keys(self, view: View) -> list[tuple[str, ...]]:
         view.reads(WATCH_KEY)
+        view.reads_broadly("table:acl")  # the token of a block can disappear and return
         tables = view.tables
         denies = [(INTENTION, *pair) for pair in tables.denies.order or ()]
-        return [*denies, *((TOKEN, accessor) for accessor in tables.blocks.order or ())]
+        return [*denies, *((TOKEN, token.accessor) for token in blocked_tokens(tables))]
 
     def row(self, view: View, key: tuple[str, ...]) -> BlockRow | DenyRow | None:
-        return view.tables.blocks.get(key[1]) if key[0] == TOKEN else view.tables.denies.get((key[1], key[2]))
+        tables = view.tables
+        if key[0] != TOKEN:
+            return tables.denies.get((key[1], key[2]))
+        token = tables.tokens.get(key[1])
+        block = _block_of(tables, token) if token is not None else None
+        return block._replace(accessor=key[1], hash="") if block is not None else None
 
     def visible(self, can: Authorizer, key: tuple[str, ...], row: BlockRow | DenyRow) -> bool:
         return can.intention_read(row.destination) if isinstance(row, DenyRow) else can.acl_read()
@@ -178,9 +213,28 @@ def name_problem(name: str) -> str:
     return ""
 
 
-def obsolete_blocks(tables: Lookups) -> list[str]:
-    """Return the AccessorIDs of blocked tokens that no longer exist."""
-    return [accessor for accessor in sorted(tables.blocks.rows) if accessor not in tables.tokens.rows]
+def is_blocked(tables: Lookups, token: TokenRow) -> bool:
+    """Return True if this site refuses the token."""
+    return _block_of(tables, token) is not None
+
+
+def blocked_tokens(tables: Lookups) -> list[TokenRow]:
+    """Return the existing tokens that this site refuses, ordered by AccessorID."""
+    return sorted({token for row in tables.blocks.rows.values() if (token := _token_of(tables, row))})
+
+
+def _block_of(tables: Lookups, token: TokenRow) -> BlockRow | None:
+    return tables.blocks.get(token.hash) or tables.blocks.get(token.accessor)
+
+
+def _token_of(tables: Lookups, block: BlockRow) -> TokenRow | None:
+    return tables.tokens.get(tables.accessors.get(block.hash, "") if block.hash else block.accessor)
+
+
+def _dormant_blocks(tables: Lookups) -> list[BlockRow]:
+    """Return the blocks whose token is absent, oldest first."""
+    dormant = (row for row in tables.blocks.rows.values() if _token_of(tables, row) is None)
+    return sorted(dormant, key=lambda row: row.create_index)
 
 
 def _check_room(count: int, what: str) -> None:
@@ -214,7 +268,7 @@ class LocalOverrideResource(
 ):
     def declare(self) -> None:
         self.blocks: Table[str, BlockRow] = Table(
-            "blocked-tokens", BlockRow, self._block_changed, key=lambda row: row.accessor, ordered=True, stays=True
+            "blocked-tokens", BlockRow, self._block_changed, key=lambda row: row.key, ordered=True, stays=True
         )
         self.blocks.derived += ("acl_changes", "acl_changed")
         self.denies: Table[Pair, DenyRow] = Table(
@@ -222,4 +276,5 @@ class LocalOverrideResource(
         )
 
     def _block_changed(self, key: str, old: BlockRow | None, new: BlockRow | None) -> None:
-        cast("Tables", self).note_acl_change(key)
+        tables = cast("Tables", self)
+        tables.note_acl_change(tables.accessors.get(key, key))

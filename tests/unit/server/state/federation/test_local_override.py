@@ -75,6 +75,33 @@ def test_only_blocks_of_deleted_tokens_are_dropped(secured):
     assert list(secured.ask(LocalOverrides())) == [("token", "b")]
 
 
+def test_block_follows_its_secret_to_another_accessor_id_and_shows_no_hash(secured):
+    secured.do(BlockToken("a"))
+    secured.do(DeleteToken("a"))
+    assert not secured.ask(LocalOverrides())
+
+    secured.do(SetToken("c", {"hash": secret_hash(KEY, "secret-a")}))
+
+    listed = secured.ask(LocalOverrides())
+    assert list(listed) == [("token", "c")]
+    assert secret_hash(KEY, "secret-a") not in repr(listed)
+    assert secured.do(UnblockToken("c")) is True
+    assert not secured.store.tables.blocks.rows
+
+
+def test_dormant_blocks_leave_room_and_only_the_newest_are_kept(secured, monkeypatch):
+    monkeypatch.setattr(local_override, "OVERRIDES_MAX", 1)
+    monkeypatch.setattr(local_override, "DORMANT_MAX", 2)
+    for name in "cdefg":
+        secured.do(SetToken(name, {"hash": secret_hash(KEY, f"secret-{name}")}))
+        assert secured.do(BlockToken(name)) is True
+        secured.do(DeleteToken(name))
+
+    assert secured.do(UnblockToken("f")) is True
+
+    assert sorted(row.accessor for row in secured.store.tables.blocks.rows.values()) == ["e", "g"]
+
+
 def test_blocks_cannot_lock_the_operator_out(secured):
     tables = secured.store.tables
     tokens = TokenAuthorizers(lambda: secured.store, AclSettings(), "dc1")
