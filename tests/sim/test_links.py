@@ -57,6 +57,9 @@ def test_no_procedure_undoes_a_revocation_without_consent() -> None:
     for start in ("link", "remove", "primary.promote", "primary.follow", "restore", "rebuild", "upgrade"):
         assert any(name.startswith(start) for name in counts), start
     assert counts["revocations undone with consent"] > 0
+    assert counts["blocked tokens that came back"] > 0
+    assert counts["delete an auth method: done"] > 0
+    assert counts["delete an auth method: refused"] > 0
     assert run_seed(0, "procedures").digest == outcomes[0].digest
 
 

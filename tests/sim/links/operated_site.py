@@ -31,6 +31,7 @@ class Snapshot(NamedTuple):
     dump: bytes  # what a restore uploads
     state: list[bytes]  # what the recovery key opens
     revoked: set[str]  # at the site, when it was saved
+    blocked: set[str]  # likewise
 
 
 class OperatedServer(SiteServer):
@@ -115,7 +116,8 @@ class OperatedSite(SimulatedCluster):
         *_, dumped = dump(store)
         state = list(filter(None, store.capture()))
         revoked = set(self._revocations.revoked[self.datacenter])
-        self.snapshots.append(Snapshot(origin, b"".join(sealed(dumped, ()).chunks()), state, revoked))
+        blocked = set(self._revocations.blocked[self.datacenter])
+        self.snapshots.append(Snapshot(origin, b"".join(sealed(dumped, ()).chunks()), state, revoked, blocked))
 
     def restore(self, snapshot, *, keep, force):
         pieces = [None, snapshot.dump]
@@ -124,6 +126,7 @@ class OperatedSite(SimulatedCluster):
             return pieces.pop()
 
         request = {"level": snapshot.origin.level, "cluster_id": self.id, "keep": keep, "force": force}
+        request["check_revocations"] = True  # as `rostra snapshot restore` does
         handler = Restores(self.node, None, ())._restore
         return self.run(handler(None, request, None, SimpleNamespace(take_bytes=take_bytes)))
 

@@ -1,13 +1,15 @@
 """One run in which an operator links, removes, promotes, follows, restores, rebuilds and upgrades sites at random.
 
-Clients create and revoke tokens and allows between and during these procedures, links are cut, and servers restart. At
-the end, the operator makes every site follow one primary, and all must converge.
+Clients create and revoke tokens and allows between and during these procedures, links are cut, and servers restart.
+Some tokens are global tokens of logins. The operator blocks tokens, and deletes auth methods, at any site. At the end,
+the operator makes every site follow one primary, and all must converge.
 
 An upgrade raises the feature level, and runs no older code. A seed also fails unless:
 
 - a revoked token or allow is valid again at a site only after a forced command that listed it for that site. The oracle
-  counts two exceptions: a site on its own lists a restore's changes but needs no `-force`, and a rebuild cannot list
-  what no reachable site knows;
+  counts two exceptions: a site on its own needs no `-force` to restore an allow, and a rebuild cannot list what no
+  reachable site knows;
+- a blocked token stays refused, and a site that acknowledges the deletion of an auth method accepts none of its tokens;
 - a secondary whose primary works is not switched, one that is only behind does not stop, and an upgrade makes no site
   follow.
 """
@@ -19,21 +21,25 @@ from itertools import count
 
 from rostra.server.federation.link.site_card import link_fields
 from rostra.server.state.access.acl import BeginAcls, DeleteToken, SetToken
+from rostra.server.state.access.auth_method import DeleteMethod, SetMethod
 from rostra.server.state.federation.lineage import writer_of
 from rostra.server.state.federation.link import ACCEPTED
 from rostra.server.state.federation.link_admission import BY_TOKEN, AdmitLink, RemoveLink
+from rostra.server.state.federation.local_override import BlockToken
 from rostra.server.state.federation.primary import has_reached_primary, secondaries
 from rostra.server.state.mesh.intention import DeleteIntention, SetIntention
 from rostra.wire.feature_level import LEVEL
 from rostra.wire.methods.primary import PRIMARY_FOLLOW, PRIMARY_PROMOTE
 from tests.sim.links.operated_site import OperatedSite
-from tests.sim.links.revocations import Revocations
+from tests.sim.links.revocations import Revocations, secret_of
 from tests.sim.links.site import WideNetwork
 
 PROCEDURES = 6
 #: The operator's attempts to bring all sites together at the end, and the pause after each.
 REPAIRS_MAX = 12
 REPAIR_S = 1.5
+#: No key is ever fetched, because a login here only writes its token.
+GLOBAL_METHOD = {"type": "jwt", "locality": "global", "config": {"JWKSURL": "https://sso.invalid/keys"}}
 
 
 class Procedures:
@@ -51,6 +57,7 @@ class Procedures:
         self._independent = {name for name, site in self.sites.items() if site.level < 5}
         self._cut = set()
         self._revocation_of = {}  # the command, by grant
+        self._tokens_of_method = {}
         self._numbers = count()
         self._has_gone_back = False  # a procedure may have left some site with newer data than its primary
 
@@ -78,6 +85,8 @@ class Procedures:
         primary, *others = self.sites.values()
         for _ in range(8):
             self._grant(primary)
+        for _ in range(2):
+            self._log_in(primary)
         for site in others:
             self._link(primary, site)
         self._wait(2.5)
@@ -89,6 +98,7 @@ class Procedures:
         events = (self._write, self._partition, self._heal, self._restart, self._save, self._upgrade_one)
         for event in chance.choices(events, (8, 3, 3, 1, 2, 2), k=3):
             event()
+        self._block()
         self._wait(chance.choices((0.05, 0.7, 6.0), (4, 5, 1))[0])
         procedures = (self._relink, self._remove, self._promote, self._follow, self._restore, self._rebuild)
         (procedure,) = chance.choices(procedures, (2, 1, 4, 4, 2, 2))
@@ -100,6 +110,8 @@ class Procedures:
         self.world.note("", f"OPERATOR {procedure.__name__}")
         procedure()
         self._wait(0.6)
+        if chance.random() < 0.4:
+            self._delete_method()
 
     def _check(self):
         self.oracle.check()
@@ -134,10 +146,44 @@ class Procedures:
             if self.chance.random() < 0.3:
                 self._grant(site)
 
+    def _log_in(self, site):
+        """Create an auth method with global tokens, and the token of one login."""
+        method = f"m{next(self._numbers)}"
+        name = f"g{next(self._numbers)}"
+        self._tokens_of_method[method] = [name]
+        self._revocation_of[f"token {name}"] = DeleteToken(name)
+        site.run(site.node.own_write(SetMethod(method, GLOBAL_METHOD), hold_s=0))
+        site.run(site.node.own_write(SetToken(name, {"method": method}, secret=secret_of(name)), hold_s=0))
+
+    def _delete_method(self):
+        site = self.chance.choice(self._running())
+        if site.node.tables.level < LEVEL:
+            return
+        method = self.chance.choice(sorted(self._tokens_of_method))
+        accessors = self._tokens_of_method[method]
+        present = [one for one in accessors if one in site.node.tables.tokens.rows]
+        self.oracle.requested.update(f"token {one}" for one in accessors)
+        is_done = site.run(site.node.own_write(DeleteMethod(method), hold_s=0)) is not None
+        self._note(site, f"delete an auth method: {'done' if is_done else 'refused'}", method)
+        if is_done:
+            self.oracle.method_was_deleted(site.datacenter, site.node.store, present)
+        if not site.node.followed:
+            self._log_in(site)
+
+    def _block(self):
+        site = self.chance.choice(self._running())
+        tokens = sorted(row.accessor for row in site.node.tables.tokens.rows.values() if row.hash)
+        if not tokens or site.node.tables.level < BlockToken.since:
+            return
+        accessor = self.chance.choice(tokens)
+        if site.run(site.node.own_write(BlockToken(accessor), hold_s=0)) is not None:
+            self._note(site, "block", accessor)
+            self.oracle.blocked[site.datacenter].add(accessor)
+
     def _grant(self, site):
         name = f"g{next(self._numbers)}"
         if self.chance.random() < 0.5:
-            command = SetToken(name, {}, secret=f"secret of {name}")
+            command = SetToken(name, {}, secret=secret_of(name))
             self._revocation_of[f"token {name}"] = DeleteToken(name)
         else:
             command = SetIntention(name, "db", "allow")
@@ -280,8 +326,9 @@ class Procedures:
             if outcome == "done":
                 if force:
                     self.oracle.consent(reply["sites"])
-                elif is_alone:  # it needs no -force, as in earlier releases, but must list what comes back
-                    self.oracle.consent(reply["sites"][:1])
+                elif is_alone:  # an allow comes back without -force, but must be listed
+                    for name, lost, returning, _ in reply["sites"][:1]:
+                        self.oracle.consent([(name, lost, [one for one in returning if one.startswith("intention ")])])
                 return
 
     @staticmethod
@@ -320,6 +367,7 @@ class Procedures:
             and writer_of(self.sites[link.name].node.tables).federation_id == writer_of(tables).federation_id
         ]
         self.oracle.rebuilt(site.datacenter, tables, snapshot.revoked, compared)
+        self.oracle.blocked[site.datacenter] = set(snapshot.blocked)
         site.install(rebuild)
         site.start()
 

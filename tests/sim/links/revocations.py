@@ -1,12 +1,31 @@
-"""The oracle of `procedures.py`: what was revoked at a site is valid there again only with an operator's consent."""
+"""The oracle of `procedures.py`: what was revoked at a site is valid there again only with an operator's consent.
+
+A token that was blocked at a site stays refused there, whatever happens to it. Only the loss of that site ends a block.
+"""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 
+from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
 from rostra.server.state.access.acl import ANONYMOUS
+from rostra.wire.caller import Caller
 from rostra.wire.conventions.site_changes import SiteChanges
+from rostra.wire.errors import Denied
 from tests.sim.oracle import Oracle
+
+
+def secret_of(accessor):
+    return f"secret of {accessor}"
+
+
+def is_accepted(store, accessor):
+    """Return True if a server with this state accepts the token's secret."""
+    try:
+        TokenAuthorizers(lambda: store, AclSettings(), "").token(Caller(secret_of(accessor)))
+    except Denied:
+        return False
+    return True
 
 
 def grants_in(tables):
@@ -23,8 +42,9 @@ class Revocations:
         self._world = world
         self.counts = Counter()
         self.requested = set()  # the grants that a client has asked to revoke
-        self.valid = defaultdict(set)  # by site, as are the next two
+        self.valid = defaultdict(set)  # by site, as are the next three
         self.revoked = defaultdict(set)
+        self.blocked = defaultdict(set)  # AccessorIDs
         self._consented = defaultdict(set)
         self._revived = []  # (site, grant), until the running command has returned its list
 
@@ -35,6 +55,20 @@ class Revocations:
         self._revived += [(site, grant) for grant in sorted(valid & self.revoked[site])]
         self.revoked[site] = (self.revoked[site] | gone) - valid
         self.valid[site] = valid
+
+    def observe_blocks(self, site, store):
+        """Check the site's blocked tokens. Call this before `observe`."""
+        for accessor in sorted(self.blocked[site]):
+            if is_accepted(store, accessor):
+                self._world.violated("a blocked token stays refused", f"token {accessor} works again in {site}")
+            if accessor in store.tables.tokens.rows and f"token {accessor}" not in self.valid[site]:
+                self.counts["blocked tokens that came back"] += 1
+
+    def method_was_deleted(self, site, store, accessors):
+        """Check an acknowledged deletion of an auth method, whose logins have created these tokens."""
+        for accessor in accessors:
+            if is_accepted(store, accessor):
+                self._world.violated("a deleted auth method leaves no token", f"token {accessor} works in {site}")
 
     def consent(self, sites):
         """Accept the lists of a forced command. A site that is said to wait needs a command of its own."""
@@ -74,5 +108,6 @@ class StateObserver(Oracle):
         new = entries[len(self.entries) - position : len(results)]  # the others are replayed after a restart
         self.entries += new
         if new and not store.is_partly_applied:
+            self._revocations.observe_blocks(self._site, store)
             self._revocations.observe(self._site, store.tables)
         return position + len(results)
