@@ -23,7 +23,7 @@ from rostra.server.state.access.workload_tokens import agent_node
 from rostra.server.state.discovery.catalog import Deregister
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.rows import MemberRow
-from rostra.server.state.federation.local_override import BlockToken, is_blocked
+from rostra.server.state.federation.local_override import BlockToken
 from rostra.server.state.federation.primary import followed, other_members
 from rostra.server.state.federation.primary_owned import is_own_token
 from rostra.server.state.membership.departure import ForgetHolders
@@ -205,7 +205,7 @@ def _has_other_sites(tables: Lookups) -> bool:
 
 
 def _is_blocked_copy(tables: Lookups, token: TokenRow) -> bool:
-    return is_blocked(tables, token) and not is_own_token(tables, token)
+    return tables.block_of(token) is not None and not is_own_token(tables, token)
 
 
 async def _end_tokens(node: ServerNode, findings: list[_Finding]) -> None:
@@ -253,7 +253,7 @@ def _reported(tables: Lookups, finding: _Finding) -> RevokedToken:
     if all(row.hash != token.hash for row in stored):
         outcome = "deleted"
         log.info("deleted a token of a revoked node", accessor=token.accessor)
-    elif is_blocked(tables, token):
+    elif tables.block_of(token):
         outcome = "blocked"
     else:
         outcome = "valid"

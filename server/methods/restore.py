@@ -16,7 +16,14 @@ from rostra.runtime.observability.log import get
 from rostra.runtime.tls.secret import Secret
 from rostra.server.backup.dump import LOST_WRITES_MAX, DumpReader
 from rostra.server.ca.seal_keys import SealKeys
-from rostra.server.federation.replication.comparison import differences, listed, pairs_between, summary
+from rostra.server.federation.replication.comparison import (
+    differences,
+    limited,
+    listed,
+    name_of,
+    pairs_between,
+    summary,
+)
 from rostra.server.federation.replication.protocol import Rows
 from rostra.server.methods.restore_revocations import Revocations
 from rostra.server.methods.restore_tokens import token_losses
@@ -221,7 +228,8 @@ class _Comparison:
         """Name the deleted or changed tokens, roles and policies that would come back."""
         restored = await self.acls_afterwards()
         revocations = await self._node.read(partial(Revocations, is_ours=is_ours), once=True)
-        return await revocations.undone_by(restored, self._acl, self._node.wall_ms())
+        undone = await revocations.undone_by(restored, self._acl, self._node.wall_ms())
+        return limited([f"{name_of(row)} ({change})" async for row, change in each_in_slices(undone)])
 
     async def acls_afterwards(self) -> Rows:
         """Return the tokens, roles and policies as they would be after the restore, or {} if it keeps them all."""

@@ -25,7 +25,6 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.transaction import UnfilteredQuery
 from rostra.server.state.store import StoreLookups
-from rostra.server.state.federation.local_override import is_blocked
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 from rostra.wire.reasons import Reason
@@ -138,7 +137,7 @@ class TokenAuthorizers:
         if accessor is None:
             raise Denied("ACL not found", Reason.UNKNOWN_TOKEN)
         row = tables.tokens.rows[accessor]
-        if is_blocked(tables, row):
+        if tables.block_of(row):
             raise TokenBlocked(
                 f"Permission denied: the token with AccessorID '{accessor}' is blocked in {self._datacenter}"
             )

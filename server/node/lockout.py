@@ -33,7 +33,7 @@ from rostra.server.state.access.acl import (
 )
 from rostra.server.state.access.auth_method import DeleteMethod
 from rostra.server.state.engine.protocols import Command
-from rostra.server.state.federation.local_override import BlockToken, is_blocked
+from rostra.server.state.federation.local_override import BlockToken
 from rostra.server.state.history.steps import policy_command
 from rostra.server.state.history.undo import UndoWrite, plan_undo
 from rostra.server.state.history.versions import POLICY
@@ -144,7 +144,7 @@ def check_lockout(
             continue
         # Only its template and its datacenters decide whether an identity grants acl:write.
         links = token.policies, token.roles, *[(template, sites) for template, _, sites in token.identities]
-        if links in examined or is_blocked(tables, stored):
+        if links in examined or tables.block_of(stored):
             continue
         examined.add(links)
         if tokens.authorizer(after, token).acl_write():

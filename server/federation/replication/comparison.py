@@ -36,7 +36,7 @@ async def differences(pairs: Iterable[Difference], now_ms: int) -> list[Differen
         for pair in part:
             if pair[0] != pair[1]:
                 old, new = (row if _has_effect(row, now_ms) else None for row in pair)
-                if content_of(old) != content_of(new):
+                if _content(old) != _content(new):
                     found.append((old, new))
     return found
 
@@ -129,6 +129,5 @@ def _action(row: IntentionRow) -> str:
     return "HTTP rules" if row.permissions or row.jwt else row.action
 
 
-def content_of(row: Any) -> list[object]:
-    """Return the fields that say what a row does."""
+def _content(row: Any) -> list[object]:
     return [] if row is None else [value for field, value in zip(row._fields, row) if field not in _HISTORY]

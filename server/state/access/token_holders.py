@@ -23,7 +23,6 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.engine.transaction import Tables, Tx
-from rostra.server.state.federation.local_override import is_blocked
 from rostra.server.state.federation.primary import followed, has_reached_primary, other_members
 from rostra.wire.conventions.local_accessor import local_accessor
 
@@ -161,7 +160,7 @@ def settle(tx: Tx, node: str, hashes: Iterable[str]) -> None:
         elif PRESENT not in states and _may_end(tables, token, node):
             if not states:
                 delete_token(tx, token.accessor)
-            elif not is_blocked(tables, token):  # so that its block stays listed
+            elif not tables.block_of(token):  # so that its block stays listed
                 tx.delete(tables.tokens, token.accessor)
                 tx.put(tables.suspended_tokens, token.accessor, token)
             changed.append(token.accessor)

@@ -8,7 +8,6 @@ from msgspec import Struct
 
 from rostra.server.state.access.acl import TokenRow, delete_token, permissions_changed
 from rostra.server.state.engine.transaction import ServerCommand, Tx
-from rostra.server.state.federation.local_override import is_blocked
 from rostra.wire.feature_level import Since
 
 #: The feature level from which a token with policies or roles can become local.
@@ -43,7 +42,7 @@ class LocalizeTokens(Struct, ServerCommand, frozen=True):
         tokens = tx.tables.tokens
         for old, new in self.accessors:
             row = tokens.get(old)
-            if row is None or row.is_local or is_blocked(tx.tables, row):
+            if row is None or row.is_local or tx.tables.block_of(row):
                 continue
             if not self.with_policies and not is_workload_token(row):
                 continue

@@ -212,6 +212,10 @@ class Lookups:
     @abstractmethod
     def row_count(self) -> int: ...
 
+    def block_of(self, token: TokenRow) -> BlockRow | None:
+        """Return the block because of which this site refuses a token, if there is one."""
+        return self.blocks.get(token.hash) or self.blocks.get(token.accessor)
+
     def table_index(self, watch_key: str) -> int:
         """Return the index of the last change to a watch key such as `table:acl`."""
         return self.watch_keys.get(watch_key) or 1

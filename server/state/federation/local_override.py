@@ -85,7 +85,7 @@ class BlockToken(Struct, AclCommand, frozen=True):
         token = tables.tokens.get(self.accessor)
         if token is None:
             raise NotFound(f"no token in this datacenter has the AccessorID {self.accessor[:64]!r}")
-        if is_blocked(tables, token):
+        if tables.block_of(token):
             return False
         row = BlockRow(self.accessor, tx.at_ms, tx.index)
         if tables.level < HASH_LEVEL:
@@ -195,7 +195,7 @@ class LocalOverrides(Struct, PublicQuery, frozen=True):
         if key[0] != TOKEN:
             return tables.denies.get((key[1], key[2]))
         token = tables.tokens.get(key[1])
-        block = _block_of(tables, token) if token is not None else None
+        block = tables.block_of(token) if token is not None else None
         return block._replace(accessor=key[1], hash="") if block is not None else None
 
     def visible(self, can: Authorizer, key: tuple[str, ...], row: BlockRow | DenyRow) -> bool:
@@ -213,22 +213,13 @@ def name_problem(name: str) -> str:
     return ""
 
 
-def is_blocked(tables: Lookups, token: TokenRow) -> bool:
-    """Return True if this site refuses the token."""
-    return _block_of(tables, token) is not None
-
-
 def blocked_tokens(tables: Lookups) -> list[TokenRow]:
     """Return the existing tokens that this site refuses, ordered by AccessorID."""
     return sorted({token for row in tables.blocks.rows.values() if (token := _token_of(tables, row))})
 
 
-def _block_of(tables: Lookups, token: TokenRow) -> BlockRow | None:
-    return tables.blocks.get(token.hash) or tables.blocks.get(token.accessor)
-
-
 def _token_of(tables: Lookups, block: BlockRow) -> TokenRow | None:
-    return tables.tokens.get(tables.accessors.get(block.hash, "") if block.hash else block.accessor)
+    return tables.tokens.get((tables.accessors.get(block.hash) or "") if block.hash else block.accessor)
 
 
 def _dormant_blocks(tables: Lookups) -> list[BlockRow]:

@@ -31,7 +31,7 @@ options:
     choices: [acl, ca, operator]
     default: []
   force:
-    description: Restore even if that brings back deleted or changed tokens, roles or policies, or rolls back linked sites.
+    description: Restore even if that undoes revocations, or other changes at a linked site.
     type: bool
     default: false
   program:
