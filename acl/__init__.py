@@ -4,6 +4,8 @@ authorizer.py         the permission checks that commands and queries make
 policy_authorizer.py  answers those checks from a token's rules
 compiled_policy.py    indexes the rules of one policy
 rules.py              parses the rules of a policy into grants
+names.py              recognizes patterns and lists where a name belongs
+lost_restrictions.py  finds the denies of a policy that have no effect
 refusal.py            explains a denial: the missing permission, and the rule that would grant it
 templates.py          the rules of service identities, node identities and templated policies
 auth_method.py        validates JWT and OIDC claims for logins

@@ -16,6 +16,8 @@ import difflib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from rostra.acl.names import meant_by_rule
+
 #: Resources with names. Each also has a prefix form, such as `key_prefix`.
 NAMED = ("agent", "event", "identity", "key", "node", "query", "service", "session")
 #: Resources without names.
@@ -25,6 +27,8 @@ RESOURCES = (*SINGLE, "intention", *NAMED)
 LEVELS = ("read", "list", "write", "deny")
 PREFIX = "_prefix"
 _KEYWORDS = (*SINGLE, *NAMED, *(name + PREFIX for name in NAMED))
+#: The number of grants that a remark suggests.
+_SPELLED_MAX = 8
 
 Block = Mapping[str, object] | tuple[Mapping[str, object], ...]
 
@@ -57,6 +61,10 @@ class Remark(NamedTuple):
     container: object
     key: str
     text: str
+    #: The rules that the part evidently stands for. `lost_restrictions.py` decides whether it is refused.
+    meant: tuple[Grant, ...] = ()
+    #: The part restricts, and no rule can be derived from it.
+    is_restriction: bool = False
 
 
 class Rules(NamedTuple):
@@ -99,6 +107,7 @@ class _Reader:
         self.has_loose_spelling = False
         self._is_stored = is_stored
         self._levels: dict[tuple[str, str], str] = {}  # (keyword, name) -> the strongest level so far
+        self._odd_names: list[Remark] = []
 
     def read(self, rules: Block) -> None:
         singles: dict[str, list[_Entry]] = {}
@@ -111,18 +120,45 @@ class _Reader:
             elif keyword:
                 self._read_blocks(keyword, entry)
             else:
-                near = difflib.get_close_matches(entry.key.lower(), _KEYWORDS, 1, 0.6)
-                meant = f": did you mean {near[0]}?" if near else f", which are {', '.join(_KEYWORDS)}"
-                self._remark(entry, f'"{entry.key}" is not a resource and grants nothing{meant}')
+                self._read_unknown(entry)
         for resource, entries in singles.items():
             written = self._level(entries, f"{resource} policy", "")
             if written.lower() == "deny" or written in LEVELS:
                 self.grants.append(Grant(resource, "", False, written.lower()))
             elif written:
-                hint = f'write {resource} = "{written.lower()}"'
-                self._remark(entries[-1], f'{resource} = "{written}" grants nothing, as in Consul: {hint}')
+                meant = Grant(resource, "", False, written.lower())
+                text = f'{resource} = "{written}" grants nothing, as in Consul: write {meant.rule}'
+                self._remark(entries[-1], text, (meant,))
             else:
                 self.has_loose_spelling = True
+        self.remarks += self._odd_names_without_prefix_rule()
+
+    def _odd_names_without_prefix_rule(self) -> Iterator[Remark]:
+        """Omit an exact rule that stands beside a prefix rule of the same name: its author knows the difference."""
+        for remark in self._odd_names:
+            meant = remark.meant[0]
+            level = self._levels.get((meant.resource + PREFIX, meant.name)) if meant.name == remark.key else None
+            if level is None or (not meant.name and level != meant.level):  # nothing has the name ""
+                yield remark
+
+    def _read_unknown(self, entry: _Entry) -> None:
+        if self._is_stored:
+            return
+        is_block = not isinstance(entry.value, str)
+        near = difflib.get_close_matches(entry.key.lower(), _KEYWORDS, 3, 0.6)
+        near.sort(key=lambda keyword: (keyword in SINGLE) == is_block)
+        meant = _meant_by(near[0], entry.value) if near else ()
+        hint = f": did you mean {near[0]}?" if near else f", which are {', '.join(_KEYWORDS)}"
+        if entry.key.lower().startswith(("namespace", "partition")):
+            meant = ()
+            hint = ": there is only the default one, so move its rules out of this block"
+        elif entry.key.lower().startswith("intention"):
+            meant = ()
+            hint = ': write service "NAME" { policy = ... intentions = ... }'
+        elif meant:
+            hint += f" Write {_spelled(meant)}"
+        text = f'"{entry.key}" is not a resource and grants nothing{hint}'
+        self._remark(entry, text, meant, is_restriction=not meant and _has_deny(entry.value))
 
     def _read_blocks(self, keyword: str, entry: _Entry) -> None:
         for block in entry.value if isinstance(entry.value, list) else [entry.value]:
@@ -130,28 +166,52 @@ class _Reader:
                 for named in _entries(block):
                     self._read_named(keyword, named)
             else:
-                example = f'{keyword} "NAME" {{ policy = ... }}'
-                self._remark(entry, f"this value neither grants nor denies: {keyword} takes blocks, such as {example}")
+                meant = _meant_by(keyword, block)
+                example = _spelled(meant) or f'{keyword} "NAME" {{ policy = ... }}'
+                text = f"this value neither grants nor denies: {keyword} takes blocks, such as {example}"
+                self._remark(entry, text, meant, is_restriction=not meant and _has_deny(block))
 
     def _read_named(self, keyword: str, named: _Entry) -> None:
         resource = keyword.removesuffix(PREFIX)
         name = named.key
-        known = ("policy", "sentinel", *(["intentions"] if resource in ("service", "identity") else []))
+        known = ("policy", "sentinel", "literal", *(["intentions"] if resource in ("service", "identity") else []))
         for rule in self._blocks(named, f'{resource} "{name}": the rule is a block with a policy'):
             fields: dict[str, list[_Entry]] = {field: [] for field in known}
             for entry in _entries(rule):
                 if field := self._keyword(entry.key, known):
                     fields[field].append(entry)
                 else:
-                    self._remark(entry, f'"{entry.key}" has no effect in the rule of {resource} "{name}"')
+                    near = difflib.get_close_matches(entry.key.lower(), known, 1, 0.6)
+                    hint = f": write {near[0]} = {_shown(entry.value)}" if near and _has_deny(entry.value) else ""
+                    text = f'"{entry.key}" has no effect in the rule of {resource} "{name}"{hint}'
+                    self._remark(entry, text, is_restriction=_has_deny(entry.value))
             written = self._level(fields["policy"], f"{resource} policy", f' for "{name}"')
             if not written:
                 self._refuse(named, _invalid_level(f"{resource} policy", f'none is said for "{name}"'))
                 continue
             grant = Grant(resource, name, keyword != resource, written.lower())
+            first = len(self.grants)
             self._add(keyword, named, grant)
             if resource == "service":
                 self.grants.append(self._intentions(named, grant, written, fields["intentions"]))
+            if not self._is_stored and not any(one.value in (True, "true") for one in fields["literal"]):
+                self._check_name(keyword, named, self.grants[first:])
+            for entry in fields["sentinel"]:
+                if grant.level == "write" and any(_texts(entry.value)):
+                    text = f'Sentinel is not supported, so every write to {resource} "{name}" is allowed: remove it'
+                    self._remark(entry, text, is_restriction=True)
+
+    def _check_name(self, keyword: str, named: _Entry, grants: Sequence[Grant]) -> None:
+        """Add a remark if the name of one rule, which gives `grants`, is evidently not meant literally."""
+        found = meant_by_rule(*grants[0][:3])
+        if found is None:
+            return
+        meant = tuple(one._replace(name=name, is_prefix=is_prefix) for name, is_prefix in found.names for one in grants)
+        text = (
+            f'{keyword} "{named.key}" probably matches nothing, because {found.reason}. Write {_spelled(meant)},'
+            " or add literal = true to the rule if you mean exactly this name"
+        )
+        self._odd_names.append(Remark(named.container, named.key, text, meant))
 
     def _add(self, keyword: str, named: _Entry, grant: Grant) -> None:
         self.grants.append(grant)
@@ -209,8 +269,8 @@ class _Reader:
             else:
                 self._refuse(entry, error)
 
-    def _remark(self, entry: _Entry, text: str) -> None:
-        self.remarks.append(Remark(entry.container, entry.key, text))
+    def _remark(self, entry: _Entry, text: str, meant: tuple[Grant, ...] = (), *, is_restriction: bool = False) -> None:
+        self.remarks.append(Remark(entry.container, entry.key, text, meant, is_restriction))
 
     def _refuse(self, entry: _Entry, text: str) -> None:
         if not self._is_stored:
@@ -221,6 +281,42 @@ def _entries(block: Block) -> Iterator[_Entry]:
     for container in block if isinstance(block, tuple) else (block,):
         for key, value in container.items():
             yield _Entry(container, key, value)
+
+
+def _meant_by(keyword: str, value: object) -> tuple[Grant, ...]:
+    """Return the rules that a value would give under this keyword. A bare level stands for all names."""
+    if keyword not in SINGLE and isinstance(value, str):
+        keyword = keyword.removesuffix(PREFIX) + PREFIX
+        value = {"": {"policy": value}}
+    reader = _Reader(is_stored=True)
+    if keyword in SINGLE or isinstance(value, Mapping | tuple | list):
+        reader.read({keyword: value.lower() if isinstance(value, str) else value})
+    return tuple(reader.grants)
+
+
+def _spelled(grants: Sequence[Grant]) -> str:
+    """Return the first few rules in policy syntax, each service's intentions within its rule."""
+    rules: list[str] = []
+    for before, grant in zip((None, *grants), grants[:_SPELLED_MAX]):
+        if grant.resource != "intention":
+            rules.append(grant.rule)
+        elif before and grant.level != ("deny" if before.level == "deny" else "read"):
+            rules[-1] = f'{rules[-1].removesuffix("}")}intentions = "{grant.level}" }}'
+    return " ".join(rules)
+
+
+def _has_deny(value: object) -> bool:
+    return any(text.strip().lower() == "deny" for text in _texts(value))
+
+
+def _texts(value: object) -> Iterator[str]:
+    """Yield the strings among the values that are nested in `value`."""
+    values = [value]
+    for one in values:
+        if isinstance(one, str):
+            yield one
+        elif isinstance(one, Mapping | tuple | list):
+            values += one.values() if isinstance(one, Mapping) else one
 
 
 def _allowed_levels(what: str) -> tuple[str, ...]:

@@ -1,12 +1,18 @@
-"""Lets the copier of a live migration keep the fields of Consul's objects that the API otherwise assigns."""
+"""Lets a migration copy Consul's objects as they are, including the fields that the API otherwise assigns."""
 
 from __future__ import annotations
 
 import uuid
 
 from rostra.agent.http.routing import Request
+from rostra.wire.conventions.copies import COPIED
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods.migration import COPIED_ID, COPIED_METHOD
+
+
+def is_copy(request: Request) -> bool:
+    """Return whether a write copies stored data, which is not refused for a protection that never worked."""
+    return COPIED in request.headers
 
 
 def new_id(request: Request) -> str:

@@ -41,6 +41,7 @@ ALLOWED = {
         "wire.reasons",
         "wire.values.durations",
         "wire.values.shell",
+        "wire.conventions.copies",
         "wire.conventions.local_accessor",
         "wire.conventions.lock_timing",
     ),

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
+from rostra.acl.lost_restrictions import lost_restrictions
 from rostra.acl.rules import BadRule, read_rules
 from rostra.acl.templates import DESCRIPTIONS, IDENTITIES, NAMELESS, TEMPLATES, problem, rules_of
 from rostra.agent.api.acl.lookups import (
@@ -17,7 +19,7 @@ from rostra.agent.api.acl.lookups import (
     uuid_in,
 )
 from rostra.agent.api.acl.rendering import REMARKS_MAX, deleted, policy_json, synthetic_policy, with_warning
-from rostra.agent.api.copied import new_id
+from rostra.agent.api.copied import is_copy, new_id
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
@@ -59,7 +61,17 @@ _VARIABLES = Table(fields(types.TEXT, "name"))
 _POLICY = Table(fields(types.TEXT, "id name description rules"), fields(types.TEXTS, "datacenters"), SHOWN_FIELDS)
 
 
-async def _check_rules_of_any_size(request: Request, text: str) -> tuple[str, bool]:
+class _Checked(NamedTuple):
+    """The findings about valid rules."""
+
+    warnings: str
+    #: Older servers would reject the rules or read them differently.
+    needs_new_parser: bool = False
+    #: Why the rules are refused if they are new, or "".
+    refusal: str = ""
+
+
+async def _check_rules_of_any_size(request: Request, text: str) -> _Checked:
     """Return `_check_rules(text)`. Large rules take up to a second, so they are parsed in a thread."""
     if len(text) <= _INLINE_RULES_CHARS_MAX:
         return _check_rules(text)
@@ -67,11 +79,8 @@ async def _check_rules_of_any_size(request: Request, text: str) -> tuple[str, bo
     return await _PARSER.run(_check_rules, text)
 
 
-def _check_rules(text: str) -> tuple[str, bool]:
-    """Parse a policy's rules, and return (warnings, needs_new_parser). Raises HttpError if the rules are invalid.
-
-    `needs_new_parser` is true if older servers would reject the rules or read them differently.
-    """
+def _check_rules(text: str) -> _Checked:
+    """Parse a policy's rules. Raises HttpError if they are invalid."""
     try:
         document = parse_entries(text, "rules")
         rules = read_rules(document.entries)
@@ -86,7 +95,8 @@ def _check_rules(text: str) -> tuple[str, bool]:
         is_same = set(read_rules(parse_hcl(text).value).grants) == set(rules.grants)
     except (SyntaxProblem, BadRule):
         is_same = False
-    return "; ".join(warnings), rules.has_loose_spelling or not is_same
+    lost = (f"{document.where(one.container, one.key)}: {one.text}" for one in lost_restrictions(rules)[:REMARKS_MAX])
+    return _Checked("; ".join(warnings), rules.has_loose_spelling or not is_same, "\n".join(lost))
 
 
 async def policies(request: Request, agent: Agent) -> Response:
@@ -116,19 +126,21 @@ def _policy_shown(row: Row | None) -> Response:
 async def set_policy(request: Request, agent: Agent) -> Response:
     """Creates a policy, or replaces the one whose ID is in the path. A warning names any rules that have no effect.
 
-    Beyond Consul: with an ID in the path and `?cas=0`, it creates a deleted policy again.
+    Beyond Consul: changed rules are refused if [a restriction has no effect](acl.md#restrictions-without-effect).
+    With an ID in the path and `?cas=0`, it creates a deleted policy again.
     """
     body = decode_body(request, _POLICY, "Policy decoding failed")
     policy_id = id_to_update(request, body["id"], "policy")
     check_rules_size(body["rules"])
     try:
-        remarks, needs_new_parser = await _check_rules_of_any_size(request, body["rules"])
+        checked = await _check_rules_of_any_size(request, body["rules"])
     except HttpError as error:
-        stored = await row_of(request, Policies, policy_id) if policy_id else None
-        if stored is None or read_row(PolicyRow, stored).rules != body["rules"]:
+        if not await _are_stored(request, policy_id, body["rules"]):
             raise
-        remarks = f"the unchanged rules have an error: {error.message!a}"  # an earlier release accepted them
-        needs_new_parser = False
+        checked = _Checked(f"the unchanged rules have an error: {error.message!a}")  # an earlier release accepted them
+    remarks, needs_new_parser, refusal = checked
+    if refusal and not is_copy(request) and not await _are_stored(request, policy_id, body["rules"]):
+        raise HttpError(500, refusal)
     given = {name: body[name] for name in ("name", "description", "rules")} | {
         "datacenters": tuple(body["datacenters"])
     }
@@ -146,6 +158,11 @@ async def set_policy(request: Request, agent: Agent) -> Response:
         request.revoked = SOME_ACCESS
     with after_write():
         return with_warning(_policy_shown(await row_of(request, Policies, command.id)), remarks)
+
+
+async def _are_stored(request: Request, policy_id: str, rules: str) -> bool:
+    stored = await row_of(request, Policies, policy_id) if policy_id else None
+    return stored is not None and read_row(PolicyRow, stored).rules == rules
 
 
 async def delete_policy(request: Request, agent: Agent) -> Response:

@@ -21,6 +21,7 @@ from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.kv_keys import read_keys
 from rostra.cli.output import diff_line, note, progress, say
 from rostra.mesh.entries import KINDS, show
+from rostra.wire.conventions.copies import COPIED
 
 if TYPE_CHECKING:
     from rostra.server.state.tables import Tables
@@ -133,6 +134,7 @@ def restore_entry(call: Call, saved: Tables) -> None:
     before = entry_lines({key: decoded(current)}, key) if current else []
     if _show_and_go_on(call, _diff(title, before, entry_lines({key: wanted}, key))):
         changes = {"Write": [wanted], "Delete": [], "CAS": {title: current["ModifyIndex"] if current else 0}}
+        call.client.headers[COPIED] = "true"
         apply_changes(call, changes, failure=f"Error restoring {title}")
 
 
@@ -155,6 +157,7 @@ def restore_policy(call: Call, saved: Tables) -> None:
         note(f"The current policy {row.name} has another ID than the snapshot's, and keeps it.")
     wanted = {"Name": row.name, "Description": row.description, "Datacenters": row.datacenters, "Rules": row.rules}
     if _show_and_go_on(call, _diff(row.name, _policy_lines(current) if current else [], _policy_lines(wanted))):
+        call.client.headers[COPIED] = "true"
         with failing("Error restoring the policy"):
             reply = call.client.put(where, wanted, {"cas": current["ModifyIndex"] if current else 0})
         say(f"Restored policy {row.name}")

@@ -407,6 +407,7 @@ def _needs_name(permission: str) -> bool:
 
 def _lint(call: Call) -> int:
     """Check a policy file locally, without an agent."""
+    from rostra.acl.lost_restrictions import lost_restrictions
     from rostra.acl.rules import BadRule, read_rules
     from rostra.runtime.parsing.hcl import SyntaxProblem, parse_entries
 
@@ -421,7 +422,11 @@ def _lint(call: Call) -> int:
         raise Failed(str(e)) from None
     except BadRule as e:
         raise Failed(f"{document.where(e.container, e.key)}: {e}") from None
-    found = [(str(document.where(remark.container, remark.key)), remark.text) for remark in rules.remarks]
+    refused = {(id(one.container), one.key): f"refused, because {one.text}" for one in lost_restrictions(rules)}
+    found = [
+        (str(document.where(one.container, one.key)), refused.get((id(one.container), one.key), one.text))
+        for one in rules.remarks
+    ]
     if not rules.grants:
         found.append((source, "it grants nothing"))
     if not call.print_if_json([{"Where": where, "Message": message} for where, message in found]):

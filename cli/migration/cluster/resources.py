@@ -25,6 +25,7 @@ from rostra.mesh.unapplied import (
     lost_protections,
     with_protocol_key,
 )
+from rostra.wire.conventions.copies import COPIED
 from rostra.wire.values.text import some_of
 
 Listed = TypeVar("Listed")  # an object as `listed` returns it
@@ -53,6 +54,7 @@ class Resource(Generic[Listed, Value]):
     def __init__(self, source: Client, target: Client) -> None:
         self.source = source
         self.target = target
+        target.headers[COPIED] = "true"
         self.written: set[str] = set()  # in this run
 
     def listed(self, client: Client) -> dict[str, Listed]:

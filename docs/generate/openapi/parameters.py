@@ -90,7 +90,7 @@ REQUEST_HEADERS = {
 #: Request headers that are no parameters: the token's, those that are refused, and those of the migration's copier.
 OTHER_REQUEST_HEADERS = {
     *("X-Consul-Token", "X-Consul-Namespace", "X-Consul-Partition"),
-    *("X-Rostra-Copied-ID", "X-Rostra-Copied-Method"),
+    *("X-Rostra-Copied", "X-Rostra-Copied-ID", "X-Rostra-Copied-Method"),
 }
 #: The headers that any read which can block may have.
 READ_HEADERS = {
