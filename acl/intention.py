@@ -20,6 +20,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Protocol
 
+from rostra.acl.names import parts_of_list
+
 ANY = "*"
 #: A special drain time: connections stay open after a deny.
 KEEP = -1
@@ -111,7 +113,7 @@ def split_source(name: str) -> tuple[str, str]:
 
 def list_warnings(*names: str) -> list[str]:
     """Return a warning for each name that is evidently a list of names, such as `batch,cron` or `['batch']`."""
-    listed = (name for name in names if "," in name or (name.startswith("[") and name.endswith("]")))
+    listed = filter(parts_of_list, names)
     return [f'"{name}" is one name, and matches none of its parts: write each on its own' for name in listed]
 
 

@@ -267,12 +267,8 @@ def _terminating(entry: Json, find: Find) -> Iterator[LintWarning]:
 
 
 def _api_gateway(entry: Json, find: Find) -> Iterator[LintWarning]:
-    general = entry.get("TLS", {})
-    if not general.keys() - {"SDS"} or "CertResource" in general.get("SDS", {}):
-        return
-    for i, listener in enumerate(entry.get("Listeners", ())):
-        if not listener.get("TLS"):
-            yield LintWarning("widening", "without a certificate, it serves plain text", ("Listeners", i))
+    for i in listeners_without_tls(entry):
+        yield LintWarning("widening", "without a certificate, it serves plain text", ("Listeners", i))
 
 
 def _proxy_defaults(entry: Json, find: Find) -> Iterator[LintWarning]:
@@ -287,11 +283,22 @@ def _service_defaults(entry: Json, find: Find) -> Iterator[LintWarning]:
 
 
 def _ingress(entry: Json, find: Find) -> Iterator[LintWarning]:
-    for i, listener in enumerate(entry.get("Listeners", ())):
-        levels = [holder.get("TLS", {}) for holder in (entry, listener, *listener["Services"])]
+    for i in listeners_without_tls(entry):
+        yield LintWarning("widening", "without TLS.Enabled, it serves plain text", ("Listeners", i))
+
+
+def listeners_without_tls(gateway: Json) -> Iterator[int]:
+    """Yield the position of each listener that has TLS settings, its own or its gateway's, and serves plain text."""
+    general = gateway.get("TLS", {})
+    for i, listener in enumerate(gateway.get("Listeners", ())):
+        if gateway["Kind"] == "api-gateway":
+            if general.keys() - {"SDS"} and "CertResource" not in general.get("SDS", {}) and not listener.get("TLS"):
+                yield i
+            continue
+        levels = [holder.get("TLS", {}) for holder in (gateway, listener, *listener["Services"])]
         has_tls = any("Enabled" in tls or "CertResource" in tls.get("SDS", ()) for tls in levels)
         if any(levels) and not has_tls and listener.get("TLS") != {}:
-            yield LintWarning("widening", "without TLS.Enabled, it serves plain text", ("Listeners", i))
+            yield i
 
 
 def tls_conflicts(block: Json) -> Iterator[str]:
@@ -338,16 +345,31 @@ _OF_KIND: dict[str, Callable[[Json, Find], Iterator[LintWarning]]] = {
 
 
 def _unreachable(matches: Sequence[Json], at: Path) -> Iterator[LintWarning]:
-    demands = [_Demands.of(match) for match in matches]
-    catch_all = [i for i, one in enumerate(demands) if one.covers(_Demands.of({}))][:1]
+    covered = dict(_covered([_Demands.of(match) for match in matches]))
     for i, match in enumerate(matches):
         if "?" in match.get("PathExact", "") + match.get("PathPrefix", ""):
             yield LintWarning(
                 "never-matches", "it never matches, because a path does not include the query string (`?`)", (*at, i)
             )
-        for earlier in (*catch_all, *range(max(0, i - _COMPARED_MAX), i)):
-            if earlier < i and demands[earlier].covers(demands[i]):
-                yield LintWarning("unreachable", f"{at[-1]}[{earlier}] already matches all of these requests", (*at, i))
+        if i in covered:
+            yield LintWarning("unreachable", f"{at[-1]}[{covered[i]}] already matches all of these requests", (*at, i))
+
+
+def covering_rules(permissions: Sequence[Json]) -> Iterator[tuple[int, int]]:
+    """Yield the position of each unreachable permission, with that of the one which matches its requests first.
+
+    A permission for all requests is omitted: authors end any list with one.
+    """
+    demands = [_Demands.of(_match_of(one)) for one in permissions]
+    return (pair for pair in _covered(demands) if not demands[pair[0]].covers(_Demands.of({})))
+
+
+def _covered(demands: Sequence[_Demands]) -> Iterator[tuple[int, int]]:
+    catch_all = [i for i, one in enumerate(demands) if one.covers(_Demands.of({}))][:1]
+    for i, later in enumerate(demands):
+        for earlier in sorted({*catch_all, *range(max(0, i - _COMPARED_MAX), i)}):
+            if earlier < i and demands[earlier].covers(later):
+                yield i, earlier
                 break
 
 

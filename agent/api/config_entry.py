@@ -18,10 +18,13 @@ from typing import Any
 import orjson
 
 from rostra.acl.authorizer import Authorizer
+from rostra.agent.api.copied import is_copy
+from rostra.agent.api.protocol_changes import lost_by_change
 from rostra.agent.api.site_warnings import Rows, federated_datacenters, site_warnings, unknown_peers
 from rostra.agent.cluster.interface import Key, Row
-from rostra.agent.config.check_entries import errors_of_new_write, read_entry_in_slices
+from rostra.agent.config.check_entries import errors_of_copy, errors_of_new_write, read_entry_in_slices
 from rostra.agent.context import Agent
+from rostra.agent.definitions.definition import SIDECAR_SUFFIX
 from rostra.agent.http.admission.permissions import anybody, at_servers
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import note_unknown, parameters, read_parameters
@@ -63,6 +66,7 @@ from rostra.mesh.unapplied import (
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.parsing import filter as filters
 from rostra.runtime.parsing.filter import Fields, Kind
+from rostra.server.state.discovery.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.discovery.health import ConnectInstances
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import ConfigEntryRow, MemberRow, read_row
@@ -184,6 +188,10 @@ async def apply(request: Request, agent: Agent) -> Response:
 
 async def _change(request: Request, agent: Agent, command: ChangeEntries) -> bool:
     """Send the command. If its entries have, or had, sources with a `Peer`, it replaces those too."""
+    if not is_copy(request):
+        _refuse(
+            [FieldError(f"the change is refused: {text}") for text in await lost_by_change(_rows(request), command)]
+        )
     titles = {named.lower() for named in (*map(title, command.writes), *command.deletes, *(command.cas or ()))}
     stored: list[Json] = []
     if not any(map(has_peer_sources, command.writes)) and any(named.startswith(f"{INTENTIONS}/") for named in titles):
@@ -229,25 +237,53 @@ def _body(request: Request) -> Json:
 
 
 async def entry_in(request: Request, given: object) -> Decoded:
-    """Decode `given`, a configuration entry from the request's body.
+    """Decode `given`, a configuration entry from the request's body, and check that it may be written."""
+    decoded = await decoded_in(request, given)
+    if decoded.errors:
+        return decoded
+    return Decoded(decoded.entry, await errors_of_write(request, decoded.entry, is_new=not is_copy(request)))
 
-    Unknown fields with empty values are ignored, and are listed in the response's warning header.
-    """
+
+async def decoded_in(request: Request, given: object) -> Decoded:
+    """Decode an entry. Unknown fields with empty values are ignored, and are listed in the warning header."""
     ignored: list[Path] = []
     decoded = await read_entry_in_slices(given, ignored)
     note_unknown(request, map(dotted, ignored))
-    return decoded if decoded.errors else Decoded(decoded.entry, await errors_of_write(request, decoded.entry))
+    return decoded
 
 
-async def errors_of_write(request: Request, entry: Json) -> list[FieldError]:
-    """Return the errors of writing a valid entry over the stored one, which is read only if that matters."""
-    errors = errors_of_new_write(entry)
+async def errors_of_write(request: Request, entry: Json, *, is_new: bool) -> list[FieldError]:
+    """Return the errors of writing a valid entry over the stored one, which is read only if that matters.
+
+    `is_new` is false for an entry that was stored before, here or in another cluster.
+    """
+    errors = errors_of_new_write(entry) if is_new else errors_of_copy(entry)
     if errors:
         with suppress(Denied):
-            query = ConfigEntries(entry["Kind"], entry["Name"], with_peers=entry["Kind"] == INTENTIONS)
-            rows = (await request.reads.agent.results.fetch(query, token=request.token)).rows
-            return errors_of_new_write(entry, entries_in(rows).get(key_of(entry)))
+            stored = await stored_entry(request, entry["Kind"], entry["Name"])
+            if is_new:
+                return errors_of_new_write(entry, stored, await service_names(request))
+            return errors_of_copy(entry, stored)
     return errors
+
+
+async def stored_entry(request: Request, kind: str, name: str) -> Json | None:
+    """Read an entry with the caller's token. Raises RostraError."""
+    rows = await _rows(request)(ConfigEntries(kind, name, with_peers=kind == INTENTIONS))
+    return entries_in(rows).get((kind, name.lower()))
+
+
+async def service_names(request: Request) -> set[str]:
+    """Return the names of the services that the caller can see, in lower case. Raises RostraError."""
+    names = await _rows(request)(BARE_SERVICE_NAMES)
+    return {str(name).lower().removesuffix(SIDECAR_SUFFIX) for name in names}
+
+
+def _rows(request: Request) -> Rows:
+    async def rows(query: Query[object]) -> Mapping[Key, Row]:
+        return (await request.reads.agent.results.fetch(query, token=request.token)).rows
+
+    return rows
 
 
 def _read(request: Request, table: Table, body: Json) -> Json:
@@ -312,10 +348,7 @@ _BEFORE_WORD = ("0.1.", "0.2.", "0.3.", "0.4.", "0.5.0.dev0")
 
 async def _warnings_of_entry(request: Request, agent: Agent, entry: Json) -> list[str]:
     """Return the warnings about an entry that has been written. All reads use the writer's token."""
-
-    async def rows(query: Query[object]) -> Mapping[Key, Row]:
-        return (await agent.results.fetch(query, token=request.token)).rows
-
+    rows = _rows(request)
     asks_http = "JWT" in entry or any("Permissions" in source for source in entry.get("Sources", ()))
     needs_http = asks_http or bool(unapplied_for_tcp(entry))
     legs = subsets_named(entry, agent.datacenter)
@@ -356,7 +389,7 @@ async def _older_agent_warnings(rows: Rows, agent: Agent, entry: Json) -> list[s
             found.append(
                 f"agents before 0.3.0 ignore {ignored}: upgrade {len(older)} of them, such as {', '.join(older[:5])}"
             )
-        others = (one for one in members if one.name != agent.local.node)
+        others = (one for one in members if one.name != agent.node_name)
         older = sorted(one.name for one in others if one.version.startswith(_BEFORE_NEWER_ARGUMENTS))
         if older and any(map(has_newer_arguments, entry.get("EnvoyExtensions", ()))):
             found.append(
@@ -365,7 +398,7 @@ async def _older_agent_warnings(rows: Rows, agent: Agent, entry: Json) -> list[s
             )
     if effect := effect_on_older_agents(entry):
         members = [read_row(MemberRow, row) for row in (await rows(Members())).values()]
-        others = (one for one in members if one.name != agent.local.node and one.status != "left")
+        others = (one for one in members if one.name != agent.node_name and one.status != "left")
         if older := sorted(one.name for one in others if one.version.startswith(_BEFORE_WORD)):
             found.append(f"agents before 0.5.0 {effect}: check {len(older)} of them, such as {', '.join(older[:5])}")
     return found

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from itertools import islice
 from urllib.parse import urlsplit
 
@@ -23,6 +23,7 @@ from rostra.mesh import expressions
 from rostra.mesh.entries import Decoded, decode, expressions_of
 from rostra.mesh.fields import ERRORS_MAX, Decoder, FieldError, Json, Path
 from rostra.mesh.hosts import Host
+from rostra.mesh.ineffective import newly_ineffective
 from rostra.mesh.kinds.defaults import config_errors
 from rostra.mesh.proxy_config import PROXY, respelled
 from rostra.mesh.unapplied import never_applied, refusals, with_protocol_key
@@ -62,8 +63,17 @@ def _normalized(decoded: Decoded) -> Decoded:
     return decoded if decoded.errors else Decoded(with_protocol_key(decoded.entry), [])
 
 
-def errors_of_new_write(entry: Json, stored: Json | None = None) -> list[FieldError]:
-    """Return the errors of a valid entry that earlier releases accepted, except those that `stored` has already."""
+def errors_of_new_write(entry: Json, stored: Json | None = None, services: Container[str] = ()) -> list[FieldError]:
+    """Return the errors of a valid entry that earlier releases accepted, except those that `stored` has already.
+
+    `services` has registered names in lower case. A deny may name these, however odd they look.
+    """
+    ineffective = (FieldError(str(one), one.path) for one in newly_ineffective(entry, stored, services))
+    return [*errors_of_copy(entry, stored), *ineffective][:ERRORS_MAX]
+
+
+def errors_of_copy(entry: Json, stored: Json | None = None) -> list[FieldError]:
+    """Return those errors of `errors_of_new_write` that also stop a rollback, a migration or a restore."""
     refused = refusals(never_applied(entry), never_applied(stored) if stored else ())
     found = [FieldError(one.refusal, one.setting.path) for one in refused]
     if entry.get("Config") != with_protocol_key(stored or {}).get("Config"):

@@ -43,13 +43,20 @@ def uses_envoy(proxy: Json, listener: Json) -> bool:
 def protective_extension(proxy: Json, listener: Json) -> str:
     """Return the name of an extension without which a listener must serve nobody, or ""."""
     direction = INBOUND if listener is proxy else OUTBOUND
-    is_http = str(config_of(listener).get("protocol")).lower() in HTTP_PROTOCOLS
+    is_http = _is_http(listener)
     for extension in proxy.get(EXTENSIONS, ()):
         authorizer = extension.authorizer
         fits_protocol = is_http or (authorizer and authorizer.protocol == "grpc")
         if extension.listeners == direction and fits_protocol and (authorizer or extension.is_required):
             return str(extension.name)
-    return ""
+    return extension_without_http(proxy, listener)
+
+
+def extension_without_http(proxy: Json, listener: Json) -> str:
+    """Return the name of a protective extension that no proxy can run, because the listener uses TCP, or ""."""
+    direction = INBOUND if listener is proxy else OUTBOUND
+    closing = (one.name for one in proxy.get(EXTENSIONS, ()) if one.listeners == direction and one.closes_tcp)
+    return "" if _is_http(listener) else next(closing, "")
 
 
 def moving_keys(proxy: Json, listener: Json) -> Iterator[str]:
@@ -58,6 +65,10 @@ def moving_keys(proxy: Json, listener: Json) -> Iterator[str]:
     for key, value in (listener.get("config") or {}).items():
         if key in table.by_name and _moves(table.by_name[key].support, value):
             yield key
+
+
+def _is_http(listener: Json) -> bool:
+    return str(config_of(listener).get("protocol")).lower() in HTTP_PROTOCOLS
 
 
 def _moves(support: Support | None, value: object) -> bool:

@@ -74,7 +74,8 @@ class ProxySettings:
         if one.setting.path[:-1] != ("EnvoyExtensions",):
             return False
         decoded = extensions_in([{"EnvoyExtensions": [one.setting.value]}])
-        return any(extension in self.merged.get(EXEMPT, ()) for extension in decoded)
+        exempt = [one._replace(is_default=False) for one in self.merged.get(EXEMPT, ())]
+        return any(extension in exempt for extension in decoded)
 
     def _listeners(self) -> Listeners:
         row = self.row

@@ -23,7 +23,13 @@ from rostra.acl.intention import precedence
 from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.definition import listener_address
-from rostra.agent.definitions.proxy_kinds import SIDECAR, TAKES_HATCHES, protective_extension, uses_envoy
+from rostra.agent.definitions.proxy_kinds import (
+    SIDECAR,
+    TAKES_HATCHES,
+    extension_without_http,
+    protective_extension,
+    uses_envoy,
+)
 from rostra.agent.definitions.proxy_support import ProxySettings
 from rostra.agent.proxycfg.host_denies import HostDenies
 from rostra.agent.proxycfg.leaf import Leaf as OwnLeaf
@@ -383,6 +389,8 @@ class FollowedProxy:
         which = "the public listener" if listener is proxy else f"the listener for {listener['destination_name']}"
         if extension and not (self._is_divided and uses_envoy(proxy, listener)):
             advice = ', so remove engine = "builtin"' if config_of(proxy).get("engine") == "builtin" else ""
+            if of_http := extension_without_http(proxy, listener):
+                return Step.ENVOY, f'{which} is closed: its {of_http} needs Protocol = "http"'
             return Step.ENVOY, f"{which} is closed: its {extension} needs Envoy{advice}"
         if extension and step.builtin_listens:
             return step, f"{which} refuses all calls until Envoy takes it over: its {extension} needs Envoy"

@@ -166,6 +166,8 @@ class Extension(NamedTuple):
     name: str
     is_required: bool
     arguments: Json
+    #: It comes from proxy-defaults.
+    is_default: bool = False
 
     @property
     def listeners(self) -> str:
@@ -192,6 +194,20 @@ class Extension(NamedTuple):
     def fails_closed(self) -> bool:
         """Whether a call is refused if the script or the authorization server fails."""
         return "FailureModeAllow" not in self.arguments["Config"] if self.name == EXT_AUTHZ else self.is_required
+
+    @property
+    def is_protective(self) -> bool:
+        return self.is_required or self.fails_closed
+
+    @property
+    def closes_tcp(self) -> bool:
+        """Whether a TCP listener must serve nobody, because it cannot run this extension.
+
+        An extension that is not `Required` is skipped if it also covers other listeners, which may use HTTP.
+        """
+        needs_http = "GrpcService" not in self.arguments.get("Config", ())
+        is_of_one_listener = self.listeners == INBOUND and not self.is_default
+        return needs_http and (self.is_required or (self.fails_closed and is_of_one_listener))
 
     @property
     def label(self) -> str:
@@ -229,8 +245,16 @@ def expressions_in(entry: Json) -> dict[str, Cursor]:
 
 def extensions_in(entries: Iterable[Json]) -> tuple[Extension, ...]:
     """Return the extensions of these entries that can be applied. The table of support reports the others."""
-    stored = (one for entry in entries for one in entry.get("EnvoyExtensions", ()))
-    return tuple(filter(None, map(_if_valid, stored)))
+    return tuple(
+        one._replace(is_default=entry.get("Kind") == "proxy-defaults")
+        for entry in entries
+        for one in filter(None, map(_if_valid, entry.get("EnvoyExtensions", ())))
+    )
+
+
+def is_authorization(stored: Json) -> bool:
+    """Return whether an item of `EnvoyExtensions` is meant to authorize calls, even if its name is misspelt."""
+    return "auth" in stored["Name"].lower() or _if_valid(stored | {"Name": EXT_AUTHZ}) is not None
 
 
 def has_newer_arguments(stored: Json) -> bool:
@@ -328,7 +352,8 @@ _EXTENSION = Table(
         "Required",
         SWITCH,
         "Refuse the entry if the extension is invalid, and fail closed if its script cannot run. "
-        "A valid `builtin/ext-authz` fails closed in either case. TCP listeners skip extensions that need HTTP.",
+        "`builtin/ext-authz` behaves so in either case. "
+        "[TCP listeners](envoy-extensions.md#tcp-listeners) close if they cannot run a required extension.",
     ),
     Subfield("Arguments", Opaque(), "[Settings of the extension](envoy-extensions.md)."),
     Field("ConsulVersion", TEXT, "Only with these versions.", support=_ANY_VERSION),

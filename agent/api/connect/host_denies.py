@@ -16,6 +16,7 @@ from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.mesh.gateways import TERMINATING
+from rostra.mesh.ineffective import odd_name
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout
 from rostra.wire.methods.mesh import HOST_DENIES_LIST, HOST_DENIES_LISTED_MAX, ServicePair
 
@@ -54,7 +55,7 @@ async def list_denies(request: Request, agent: Agent) -> Response:
 async def add_deny(request: Request, agent: Agent) -> Response:
     """Makes this host deny calls from `source` to `destination`, and stores that. Only root may, on the socket in the
     agent's data directory. `Unconfirmed` names the proxies that have not acknowledged the change within 10 s. A node
-    that `max_feature_level` holds below level 8 needs `force`.
+    that `max_feature_level` holds below level 8 needs `force`, and so does a name that looks like a list.
     """
     hold = agent.config.hold
     if hold and hold.level < SINCE_LEVEL and not request.query.flag("force"):
@@ -62,6 +63,10 @@ async def add_deny(request: Request, agent: Agent) -> Response:
             f"this node has {hold}, but a release of that level does not start while there is a host deny:"
             " pass -force (in Ansible, -e rostra_block_force=true), and remove the deny before a downgrade"
         )
+    deny = parse_deny(request.query.get("source"), request.query.get("destination"))
+    odd = odd_name(deny.source, ()) or odd_name(deny.destination, ())
+    if odd and deny not in agent.proxies.host_denies.current and not request.query.flag("force"):
+        raise BadRequest(f"the deny is refused: {odd.reason}. If a service has exactly this name, pass -force")
     return await _change(request, agent, True)
 
 

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from rostra.acl.intention import ANY, Origin, applies, decide, is_local_deny, qualified, split_source
 from rostra.acl.permission import HttpIntention
-from rostra.agent.api.config_entry import as_header, entry_in, warnings_header
+from rostra.agent.api.config_entry import as_header, decoded_in, errors_of_write, stored_entry, warnings_header
 from rostra.agent.api.connect.source_sites import decide_for_site, linked_sites
-from rostra.agent.api.copied import new_id
+from rostra.agent.api.copied import is_copy, new_id
 from rostra.agent.cluster.caching.row_set import Rendering
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
@@ -34,7 +34,7 @@ from rostra.agent.http.revocations import SOME_ACCESS
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
 from rostra.mesh.entries import INTENTIONS, decode
-from rostra.mesh.fields import Table
+from rostra.mesh.fields import Json, Table
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.lint import listed_names, padded, unnameable
 from rostra.runtime.concurrency.slices import each_in_slices, sorted_in_slices
@@ -273,6 +273,7 @@ async def _set_of_peer(request: Request, agent: Agent, peer: str, given: SetInte
     entry, faults = decode({"Kind": INTENTIONS, "Name": given.destination, "Sources": (source,)})
     if faults:
         raise _refused(*(str(fault).replace("Sources[0].", "") for fault in faults))
+    await _refuse_ineffective(request, entry)
     await write(agent.servers, SetPeerIntention(given.destination, entry["Sources"][0]), request.caller)
     return json_response(True, headers=await warnings_header(request, agent, entry))
 
@@ -493,6 +494,7 @@ async def _parse(request: Request, peer: str = "") -> tuple[SetIntention, str]:
             request.ignored.append(f"field {api_name(name)}")
     command = SetIntention(body["source_name"], body["destination_name"], body["action"], description, meta)
     if body["jwt"]:
+        await _refuse_new_jwt(request, command, body["jwt"])
         request.ignored.append("field JWT")  # it belongs to the whole service-intentions entry
     if body["permissions"] or body["open_connections"]:
         command = await _of_requests(request, command, body)
@@ -507,12 +509,35 @@ async def _of_requests(request: Request, command: SetIntention, body: Mapping[st
     given = {"Name": command.source or ANY} | {
         name: body[name] for name in ("action", "permissions", "open_connections")
     }
-    entry, faults = await entry_in(request, {"Kind": INTENTIONS, "Name": command.destination or "-", "Sources": given})
+    entry, faults = await decoded_in(
+        request, {"Kind": INTENTIONS, "Name": command.destination or "-", "Sources": given}
+    )
     if faults:
         raise _refused(*(str(fault).replace("Sources[0].", "") for fault in faults))
     (source,) = entry["Sources"]
     drains = drain_ms(source.get("OpenConnections", ""))
     return replace(command, permissions=source.get("Permissions", ()), drain_ms=drains)
+
+
+async def _refuse_new_jwt(request: Request, command: SetIntention, jwt: object) -> None:
+    """Raise HttpError unless the destination has this JWT requirement, as when a client writes back what it read."""
+    if command.action == "deny":
+        return
+    destination = command.destination or request.query.get("destination").removeprefix("default/")
+    stored = await stored_entry(request, INTENTIONS, destination) if destination else None
+    if decode({"Kind": INTENTIONS, "JWT": jwt}).entry.get("JWT") != (stored or {}).get("JWT"):
+        raise _refused(f"JWT is refused, because it would not be required: set it in {INTENTIONS}/{destination}")
+
+
+async def _refuse_ineffective(request: Request, entry: Json) -> None:
+    """Raise HttpError if the intention, given as an entry, is new and its restriction cannot work."""
+    if faults := await errors_of_write(request, entry, is_new=not is_copy(request)):
+        raise _refused(*(_in_api_terms(str(fault)) for fault in faults))
+
+
+def _in_api_terms(text: str) -> str:
+    text = "Destination" + text if text.startswith("Name ") else text
+    return text.replace("Sources[0].Name", "SourceName").replace("Sources[0].", "")
 
 
 def _problem(error: BadRequest) -> str:
@@ -526,6 +551,9 @@ def _refused(*problems: str) -> HttpError:
 async def _set(request: Request, agent: Agent, command: SetIntention) -> str:
     if problems := command.problems():
         raise _refused(*problems)
+    if command.action != "allow" and not split_source(command.source)[0]:  # the servers refuse a site in the name
+        rule = {"Permissions": command.permissions} if command.permissions else {"Action": command.action}
+        await _refuse_ineffective(request, command.entry | {"Sources": ({"Name": command.source, **rule},)})
     if command.id:  # current servers refuse a duplicate; older ones would overwrite the existing intention
         for other in await _of_pair(request, agent, (command.source, command.destination)):
             if other.id != command.id:

@@ -95,7 +95,7 @@ async def _entry_command(request: Request, history: ObjectHistory, rows: list[Ve
     else:
         entry = None if rows[0].value is None else fields_of(rows[0].value)
         current = None
-    if entry and (errors := await errors_of_write(request, entry)):
+    if entry and (errors := await errors_of_write(request, entry, is_new=False)):
         raise Conflict(f"{history.name!r} was not rolled back: {lines(errors)}")
     command = ChangeEntries(writes=(entry,)) if entry else ChangeEntries(deletes=(history.name,))
     return replace(command, cas={history.name: cas}).replacing([current] if current else [])

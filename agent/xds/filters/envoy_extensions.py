@@ -99,6 +99,8 @@ def _extended_chain(compiled: Compiled, extensions: Extensions, own: list[Extens
         if is_inbound and extensions.recursion.has_cycle:
             raise _Closed(_CYCLE)
         for one in own:
+            if one.closes_tcp and not is_http and not _is_outside_mesh(compiled, last):
+                raise _Closed(f'{one.name} needs Protocol = "http", and they use tcp')
             if added := _filter(compiled, extensions, one, http_stat):
                 filters.insert(_position(compiled, filters, one.arguments.get("InsertOptions", {})), added)
     except _Closed as reason:
@@ -111,6 +113,12 @@ def _extended_chain(compiled: Compiled, extensions: Extensions, own: list[Extens
     if is_http:
         filters = [*first, last | {"typed_config": last["typed_config"] | {"http_filters": filters}}]
     return chain | {"filters": filters}
+
+
+def _is_outside_mesh(compiled: Compiled, tcp_proxy: Json) -> bool:
+    """Return whether a filter relays the plain connections of permissive mode, or those that leave the mesh."""
+    stats = map(compiled.own.stat, ("permissive_public_listener", "upstream.original-destination"))
+    return tcp_proxy["typed_config"].get("stat_prefix") in stats
 
 
 def _identity_filter() -> Json:

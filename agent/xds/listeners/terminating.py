@@ -13,6 +13,7 @@ from rostra.agent.xds.traffic import Inbound, Linked
 from rostra.agent.xds.upstreams import attempts, clusters, remote, routes
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, Address
 from rostra.mesh.fields import Json
+from rostra.mesh.kinds.extensions import INBOUND, extensions_in
 from rostra.mesh.server_names import external_name
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.values.address import is_address
@@ -34,6 +35,11 @@ def add_terminating(
         service = linked.inbound.service
         if "*" in service:
             text = f"the service {service} cannot be reached: a server name cannot contain *"
+            compiled.problems.append(Problem(text, REFUSES_SOME))
+            continue
+        extensions = extensions_in([linked.inbound.entry("service-defaults")])
+        if lost := [one.name for one in extensions if one.listeners == INBOUND and one.is_protective]:
+            text = f"the service {service} is closed: a terminating gateway cannot run its {lost[0]}"
             compiled.problems.append(Problem(text, REFUSES_SOME))
             continue
         free = {}

@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from rostra.acl.intention import list_warnings
 from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.local_agent import SOCKET_FLAG, as_root
@@ -125,8 +124,6 @@ def _change(method: str, call: Call) -> int:
         say(f"{source} => {destination} {states[result['Changed']]} blocked for calls that arrive at {result['Node']}.")
         if method == "PUT" and not result["HasDestination"]:
             note(f"Note: no service of this host matches {destination}; check the name, or run this on its hosts")
-    if method == "PUT":
-        warn(*list_warnings(source, destination))
     if result["Unconfirmed"]:
         warn(
             f"these proxies have not confirmed it: {', '.join(result['Unconfirmed'])}. If they are running,"
@@ -155,7 +152,10 @@ COMMANDS = {
         "intention block [options] SRC DST",
         "Deny a caller at this host, whatever the intentions say",
         partial(_change, "PUT"),
-        (Flag("force", "Set it although max_feature_level holds this node for a downgrade.", "switch"), FORMAT),
+        (
+            Flag("force", "Set it even if a name looks like a list, or max_feature_level holds this node.", "switch"),
+            FORMAT,
+        ),
         http_flags="agent",
         text=f"{_TEXT}\n\nThis host's proxies and native services refuse the caller, and close its connections, until"
         " `rostra intention unblock`. Until then, an older release does not start on this host.",

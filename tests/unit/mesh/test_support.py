@@ -92,7 +92,7 @@ def test_changed_required_protection_is_refused():
 @pytest.mark.parametrize(
     "given",
     [
-        entry("service-defaults", "db", EnvoyExtensions=[{"Name": "builtin/ext-authz"}]),
+        entry("service-defaults", "db", EnvoyExtensions=[{"Name": "builtin/lua"}]),
         entry("exported-services", "default", Services=[{"Name": "a", "Consumers": [{"Peer": "Partner_EU"}]}]),
     ],
 )

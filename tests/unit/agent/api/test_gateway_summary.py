@@ -31,7 +31,7 @@ async def test_ingress_listeners_have_their_hosts_and_inherit_tls(api):
 
 
 async def test_terminating_gateway_lists_its_services_and_an_unknown_gateway_is_null(api):
-    services = [{"Name": "billing", "SNI": "billing.example.com"}]
+    services = [{"Name": "billing", "CAFile": "/ca.pem", "SNI": "billing.example.com"}]
     await api.put("/v1/config", {"Kind": "terminating-gateway", "Name": "exit", "Services": services})
     assert (await api.get(PATH + "exit")).json["Services"] == services
     assert (await api.get(PATH + "none")).json is None
