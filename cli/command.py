@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.cli.errors import Failed, HelpWanted, UsageError
 from rostra.cli.output import say, tabbed_json
+from rostra.runtime.consul_version import is_called_consul
 from rostra.runtime.parsing.flags import BOOLEANS, take_flags
 
 if TYPE_CHECKING:
@@ -72,10 +73,6 @@ SERVER_FLAGS = (
     Flag("stale", "Let any server respond, not only the leader. The data may be out of date.", "switch"),
 )
 _HELP = ("h", "help")
-_TAKEN_AS_DATA = (
-    "-%s was used as the second argument, not as a flag. If you meant the flag, put it before the arguments."
-    " If not, put -- before the arguments to silence this warning."
-)
 
 
 class Call:
@@ -85,7 +82,6 @@ class Call:
         self.flags = flags
         self.given = given  # the names of the flags that were not left to their defaults
         self.args = list(args)
-        self.warning = ""  # about the command line itself; printed before the command runs
         self._client: Client | None = None
 
     def __getitem__(self, flag: str) -> Any:
@@ -126,7 +122,7 @@ class Command(NamedTuple):
 
     - `child_at` is the position of the argument at which another program's command line begins.
     - `second_is_data` tells, given the first argument, whether the second one is data even if it starts with a dash,
-      as the value in `kv put KEY -5` is.
+      as the value in `kv put KEY -5` is. One of the command's own flags is refused there.
     - With `second_is_name`, a last word after the first argument is the second argument, unless it is one of the
       command's flags. `rtt a -b` names the node "-b".
     """
@@ -169,7 +165,7 @@ def parse(argv: Sequence[str], command: Command) -> Call:
     def find(name: str) -> Flag | None:
         return known.get(name) or known.get(_dashed(name))
 
-    given, args, warning = _split(argv, command, find)
+    given, args = _split(argv, command, find)
     for name, text in given:
         flag = find(name)
         if name in _HELP:
@@ -183,15 +179,13 @@ def parse(argv: Sequence[str], command: Command) -> Call:
             raise UsageError(f"-{flag.name} is not supported: {flag.refusal}")
     # An accepted value of an unsupported flag asks for nothing, so it must not reach a request.
     values.update({flag.name: None for flag in flags if flag.refusal and flag.default})
-    call = Call(values, args, [_dashed(name) for name, _ in given])
-    call.warning = warning
-    return call
+    return Call(values, args, [_dashed(name) for name, _ in given])
 
 
 def _split(
     argv: Sequence[str], command: Command, find: Callable[[str], Flag | None]
-) -> tuple[list[tuple[str, str | None]], list[str], str]:
-    """Separate the flags from the arguments. Also return a warning if an argument looks like a flag."""
+) -> tuple[list[tuple[str, str | None]], list[str]]:
+    """Separate the flags from the arguments. Raises UsageError if a word could be either."""
 
     def is_switch(name: str) -> bool | None:
         flag = find(name)
@@ -208,27 +202,32 @@ def _split(
         may_be_child = may_be_argument and len(args) == command.child_at
         if not word.startswith("-") or word == "-" or (may_be_child and _is_program(word)):
             if len(args) == command.child_at:
-                return given, args + rest, ""
+                return given, args + rest
             args.append(rest.pop(0))
             continue
         if len(args) == 1 and command.second_is_data and command.second_is_data(args[0]) and not doubtful:
             if len(rest) == 1:
-                return given, args + rest, _TAKEN_AS_DATA % name if find(name) or name in _HELP else ""
+                if (find(name) or name in _HELP) and not is_called_consul():
+                    raise UsageError(
+                        f"-{name} could be a flag or the second argument: put a flag before the arguments,"
+                        " or -- before them if it is data"
+                    )
+                return given, args + rest
             if name and not name[0].isalpha():  # such as a negative number
                 args.append(rest.pop(0))
                 continue
             doubtful = name
         if may_be_argument and command.second_is_name and len(args) == len(rest) == 1:
-            return given, args + rest, ""
+            return given, args + rest
         if word == "--":
-            return given, args + rest[1:], ""
+            return given, args + rest[1:]
         if args and command.max_args is None and os.path.lexists(word):  # one of several files
             args.append(rest.pop(0))
         else:
             given.append(next(take_flags(rest, is_switch)))
     if doubtful and len(args) < 2 and not any(name in _HELP for name, _ in given):
         raise UsageError(f"flags must come before the arguments here: -{doubtful} could also be the second argument")
-    return given, args, ""
+    return given, args
 
 
 def _is_program(word: str) -> bool:

@@ -80,8 +80,8 @@ def applied(call: Call, files: Files, present: Entries, setting: Setting, *, as_
     for key in (key for key in wanted if key in present and not owner):
         if owner_of(present[key]) and after.get(key) != present[key]:
             warn(
-                f'{title(present[key])} belongs to "{owner_of(present[key])}", whose next apply may undo this change:'
-                " if that is you, give it as -owner"
+                f'{title(present[key])} belongs to "{owner_of(present[key])}", whose next apply may undo this change,'
+                " unless it adds a deny: if that is you, give it as -owner"
             )
     return Outcome(after, kept, unpruned)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -22,6 +23,9 @@ def marked_owner(intention: Row) -> str:
 
     An entry's write keeps the mark. So it covers a deny only if the owner has also recorded that action.
     """
+    if intention.get("SourcePeer"):  # it has no Meta, so the description of a deny has the mark
+        mark = re.search(r"\(of ([^()]+)\)$", intention.get("Description", ""))
+        return mark[1] if mark and intention.get("Action") == "deny" else ""
     meta = intention.get("Meta") or {}
     return str(meta.get("owner", "")) if intention.get("Action") in ("allow", meta.get("owner-action", "allow")) else ""
 
@@ -40,9 +44,9 @@ def setting_of(client: Client, owner: str, entries: Entries) -> Setting:
     default = client.request("GET", path("config", INTENTIONS, ANY)).headers.get("X-Rostra-Default-Intention")
     datacenters = client.find(path("catalog", "datacenters")) or []
     marked = {
-        (one["SourceName"], one["DestinationName"].lower())
+        (qualified(one.get("SourcePeer") or "", one["SourceName"]), one["DestinationName"].lower())
         for one in _listed(client, "connect", "intentions")
-        if owner and marked_owner(one) == owner and not one.get("SourcePeer")
+        if owner and marked_owner(one) == owner
     }
     return Setting(default != "deny", {name: Origin(name) for name in datacenters[1:]}, marked)
 
@@ -59,21 +63,22 @@ def warn_of_marked_sources(client: Client, entries: Mapping[str, Json | None]) -
     if not entries:
         return
     actions = {
-        name.lower(): {one.source: one.action for one in (intentions_of(entry) if entry else ()) if not one.peer}
+        name.lower(): {(one.peer, one.source): one.action for one in (intentions_of(entry) if entry else ())}
         for name, entry in entries.items()
     }
     for intention in _listed(client, "connect", "intentions"):
         new = actions.get(intention["DestinationName"].lower())
         owner = marked_owner(intention)
-        if owner and new is not None and new.get(intention["SourceName"]) != intention["Action"]:
+        source = intention.get("SourcePeer") or "", intention["SourceName"]
+        if owner and new is not None and new.get(source) != intention["Action"]:
             _warn(intention, owner)
 
 
 def _warn(intention: Row, owner: str) -> None:
     source = qualified(intention.get("SourcePeer") or "", intention["SourceName"])
     warn(
-        f'{source} => {intention["DestinationName"]} belongs to "{owner}", whose next run may undo this'
-        " change: make the change in its inventory or files too"
+        f'{source} => {intention["DestinationName"]} belongs to "{owner}": make this change in its inventory or'
+        " files too. Otherwise its next run fails if this is a deny, and may undo any other change"
     )
 
 

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from rostra.cli.output import OutputError, block, discard_output, flush, note, open_standard_files, progress, say, warn
+from rostra.cli.output import OutputError, block, discard_output, flush, note, open_standard_files, progress, say
 from rostra.runtime.parsing.inputs import InputError
 from rostra.runtime.process import core_dumps, signals
 
@@ -273,8 +273,6 @@ def _run_noun(noun: str, words: list[str]) -> int:
         check_arguments(call, command.max_args)
         check_scope(f"{noun} {name}".rstrip(), call)
         assert command.run is not None
-        if call.warning:
-            warn(call.warning)
         try:
             return command.run(call) or 0
         finally:

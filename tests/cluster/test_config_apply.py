@@ -111,6 +111,18 @@ async def test_owner_adopts_a_deny_that_its_files_repeat(site: Site) -> None:
     assert await site.rules() == {"web api": "allow"}
 
 
+async def test_owner_ends_the_denies_that_ansible_marked_for_it(site: Site) -> None:
+    marks = {"web": {"Meta": {"owner": "mesh", "owner-action": "deny"}}, "peer:shop/web": {"Description": "(of mesh)"}}
+    for flags, status in (("-owner=other", 1), ("-owner=mesh -force", 0)):
+        for source, mark in marks.items():
+            where = f"connect/intentions/exact?source={source}&destination=api"
+            await manage(site.api, "PUT", where, {"Action": "deny", **mark})
+        done = await site.deploy(intentions("api", job="allow"), flags=flags)
+        assert done.status == status
+        assert done.err.count("Kept the deny") == 2 * status
+    assert await site.rules() == {"job api": "allow"}
+
+
 async def test_deny_from_a_single_file_is_not_the_owners(site: Site, tmp_path: Path) -> None:
     await site.deploy(intentions("api", web="allow", job="deny"))
     emergency = tmp_path / "emergency.json"

@@ -67,16 +67,6 @@ def test_flags_may_follow_arguments_unless_they_are_data(line, args, given):
     call = parsed(line)
     assert call.args == args
     assert call.given == given
-    assert call.warning == ""
-
-
-def test_a_flag_in_place_of_the_value_is_stored_with_a_warning(agent, rostra_cli):
-    agent.on("PUT", "/v1/kv/oops", True)
-    done = rostra_cli("kv", "put", "oops", "-cas")
-    assert done.status == 0
-    assert done.out == "Success! Data written to: oops\n"
-    assert agent.asked[-1].body == b"-cas"
-    assert done.err.startswith("Warning: -cas was used as the second argument, not as a flag.")
 
 
 @pytest.mark.parametrize("line", ["kv put a -cas -modify-index=0", "kv put a -modify-index=0 -cas"])
@@ -141,7 +131,7 @@ def test_every_command_has_a_valid_example():
             found = re.search(r"(?:^|[|(] ?)rostra (.*?)(?: [|><].*|\))?$", line)
             assert found, f"{name}: no rostra command in the example {line!r}"
             if not command_and_words(shlex.split(found[1]))[0].program:
-                assert parsed(found[1]).warning == "", line
+                parsed(found[1])  # raises UsageError
 
 
 def test_the_cli_reference_has_every_command_and_flag():
