@@ -133,7 +133,7 @@ def _hold_overriding(
         deny
         for key, digests in foreign.items()
         for source in present[key]["Sources"]
-        if _digest(source) in digests and (source["Name"], key[1]) != (ANY, ANY)
+        if _digest(source) in digests and (_name(source), key[1]) != (ANY, ANY)
         if (deny := new.of.get(key[1], {}).get(_name(source)))
     ]
     for key in keys if denies else ():
