@@ -22,13 +22,11 @@ from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.envoy.instances import Envoys
-from rostra.agent.proxycfg.site_access import peer_intentions_of
 from rostra.mesh.flows import GRPC_FAILURES
 from rostra.mesh.rollout import BOUNDS_MS, CAUSES
 from rostra.server.state.engine.rows import IntentionRow, read_row
-from rostra.server.state.mesh.intention import IntentionsFor
-from rostra.server.state.mesh.peer_intention import PeerIntentions
-from rostra.wire.errors import Denied, RostraError
+from rostra.server.state.mesh.intention import IntentionsFor, IntentionsOfCaller
+from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.methods.mesh import CANARY_REPORT
 
 EVERY_S = 1.0
@@ -176,10 +174,10 @@ async def _is_denied_at(home: Datacenter, source: str, destination: str, datacen
     """Return whether the intentions of `datacenter` deny all requests from the local `source` to `destination`.
 
     The destination then refuses the TLS handshake, which the source's Envoy counts as a 503 instead of a 403. If the
-    intentions cannot be read, the failures count, which errs on the side of a rollback.
+    servers do not answer, the failures count, which errs on the side of a rollback.
     """
     if datacenter == home.datacenter:
-        with suppress(Denied):
+        with suppress(Denied, BadRequest):  # an older server lacks `IntentionsOfCaller`
             return await _is_denied(home, HERE, source, destination, token)
         return False
     with suppress(RostraError, TimeoutError):
@@ -191,12 +189,15 @@ async def _is_denied_at(home: Datacenter, source: str, destination: str, datacen
 
 
 async def _is_denied(site: Datacenter, origin: Origin, source: str, destination: str, token: str) -> bool:
-    entry = await site.results.fetch(IntentionsFor(destination), token=token)
-    rows = (read_row(IntentionRow, row) for row in entry.rows.values())
-    rules = [HttpIntention(one.source, one.destination, one.action, one.permissions, one.jwt) for one in rows]
-    if origin.site:
-        for row in (await site.results.fetch(PeerIntentions(destination), token=token)).rows.values():
-            rules += peer_intentions_of(row)
+    try:
+        entry = await site.results.fetch(IntentionsFor(destination, source, bool(origin.site)), token=token)
+    except Denied:
+        entry = await site.results.fetch(IntentionsOfCaller(destination, source, bool(origin.site)), token=token)
+    rules = []
+    for key, row in entry.rows.items():
+        one = read_row(IntentionRow, row)
+        peer = key[2] if isinstance(key, tuple) and len(key) > 2 else ""
+        rules.append(HttpIntention(one.source, one.destination, one.action, one.permissions, one.jwt, peer))
     allows_by_default = await site.intentions_default_allow()
     decision = decide(source, destination, rules, allows_by_default, origin)
     if isinstance(winner := decision.winner, HttpIntention) and (winner.permissions or winner.jwt):

@@ -114,6 +114,7 @@ QUERIES = frozenset(
         "session.node",
         "intention.list",
         "intention.match",
+        "intention.of-caller",
         "peer-intention.list",
         "exports.peers",
         "site-trust.list",

@@ -297,6 +297,22 @@ class IntentionsFor(Struct, UnfilteredQuery, frozen=True):
         return _row(view.tables, key) if key[1].lower() in _or_any(self.destination) else None
 
 
+class IntentionsOfCaller(IntentionsFor, frozen=True):
+    """Query `IntentionsFor` with the token of `source`, which need not be allowed to read intentions.
+
+    A caller's agent needs these rows to tell denied requests from failed ones. The HTTP API never shows them.
+    """
+
+    kind: ClassVar[str] = "intention.of-caller"
+
+    def allowed(self, can: Authorizer, tables: Lookups) -> bool:
+        return bool(self.source) and can.service_write(self.source) and can.service_read(self.destination)
+
+    def row(self, view: View, key: _Key) -> IntentionRow | None:
+        row = IntentionsFor.row(self, view, key)
+        return None if row is None else row._replace(description="", meta={})
+
+
 def _peer_keys(view: View, are_wanted: bool, destinations: list[str] | None) -> list[_Key]:
     if not are_wanted:
         return []
@@ -313,7 +329,9 @@ def _or_any(name: str) -> set[str]:
     return {name.lower(), ANY}
 
 
-class IntentionResource(Resource, commands=(SetIntention, DeleteIntention), queries=(Intentions, IntentionsFor)):
+class IntentionResource(
+    Resource, commands=(SetIntention, DeleteIntention), queries=(Intentions, IntentionsFor, IntentionsOfCaller)
+):
     """The table of intentions, with case-insensitive indexes."""
 
     def declare(self) -> None:
