@@ -1,7 +1,7 @@
 """Parse the URL of an HTTP check as Go's client does, so that any URL that works with Consul also works here.
 
 Brackets around an IPv4 address are accepted, ports must be numbers, and a relative Location is resolved against the URL
-that sent it. Passwords are masked in all messages.
+that sent it. Passwords and the values of the query are masked in all messages.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*):")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 _BAD_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2}).{0,2}")
 _AUTHORITY = re.compile(r"(//)([^/?#]*)")
+_LENIENT = re.compile(r"((?:[A-Za-z][A-Za-z0-9+.-]*:)?//)?([^/?#]*)")
 _PORTS = {"http": 80, "https": 443}
 
 
@@ -31,25 +32,43 @@ class Url(Struct, frozen=True):
     origin: str
 
 
-def masked(text: str) -> str:
-    """Replace the password of a URL in `text` with `***`, even if the URL is malformed."""
+def masked(url: str) -> str:
+    """Replace the password, the query's values and the fragment of a URL with `***`, even if the URL is malformed."""
+    scheme, info, place, query = _split(url)
+    return scheme + _masked_info(info) + place + _masked_query(query)
 
-    def mask(found: re.Match[str]) -> str:
-        info, at, place = found[2].rpartition("@")
-        return found[1] + _masked_info(info) + at + place
 
-    whole = _AUTHORITY.search(text)
-    if whole is not None and "@" not in whole[2] and "@" in text[whole.end() :]:
-        _, colon, port = whole[2].rpartition(":")
-        if colon and not port.isdigit():  # a password with a slash in it
-            begin, _, end = text.rpartition("@")
-            return f"{begin[: whole.start(2)]}{_masked_info(begin[whole.start(2) :])}@{end}"
-    return _AUTHORITY.sub(mask, text, count=1)
+def without_secrets(text: str, url: str) -> str:
+    """Mask the credentials and the query of `url` where `text` repeats them, as an error page may."""
+    _, info, _, query = _split(url)
+    return text.replace(query, _masked_query(query)).replace(info, _masked_info(info))
+
+
+def _split(url: str) -> tuple[str, str, str, str]:
+    """Split a URL into `scheme://`, `user:password@`, host and path, and `?query#fragment`. Each may be empty."""
+    found = _LENIENT.match(url)
+    assert found is not None
+    scheme, authority = found.groups("")
+    rest = url[len(scheme) :]
+    _, colon, port = authority.rpartition("]")[2].rpartition(":")
+    is_password_cut = colon and "@" not in authority and not port.isdigit()  # by a slash or question mark in it
+    info = rest[: (rest if is_password_cut else authority).rfind("@") + 1]
+    rest = rest[len(info) :]
+    place = re.split("[?#]", rest, maxsplit=1)[0]
+    return scheme, info, place, rest[len(place) :]
 
 
 def _masked_info(info: str) -> str:
+    """Mask the password. A user name without one is usually a token."""
     user, colon, _ = info.partition(":")
-    return f"{user}:***" if colon else info
+    return f"{user}:***@" if colon else info and "***@"
+
+
+def _masked_query(query: str) -> str:
+    query, _, fragment = query.partition("#")
+    pairs = (one.partition("=") for one in query[1:].split("&"))
+    shown = (f"{name}={value and '***'}" if equals else name and "***" for name, equals, value in pairs)
+    return query[:1] + "&".join(shown) + (fragment and "#***")
 
 
 def parse(url: str) -> Url:
@@ -101,7 +120,8 @@ def _host_and_port(url: str, place: str) -> tuple[str, str]:
         host, colon, port = place.rpartition(":")
         host, port = (host, colon + port) if colon else (port, "")
     if port and not re.fullmatch(r":[0-9]*", port):
-        raise _unreadable(url, f'invalid port "{port}" after host')
+        shown = port if place in masked(url) else ":***"  # the start of a password with a slash in it
+        raise _unreadable(url, f'invalid port "{shown}" after host')
     return host, port[1:]
 
 

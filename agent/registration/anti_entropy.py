@@ -830,7 +830,11 @@ class AntiEntropy:
         ours = NodeView(catalog.node, _rows(services), check_rows)
         if in_doubt:
             self._postponed.add(checks=(row.id for row in in_doubt))
-            ours = replace(ours, checks={**ours.checks, **_as_listed(in_doubt, catalog)})
+            published = {**ours.checks, **_as_listed(in_doubt, catalog)}
+            for row in in_doubt:  # a listed proxy that lacks the check of its service counts as passing
+                if checks[row.id].follows and row.id not in catalog.checks and row.service_id in catalog.services:
+                    del published[row.id]
+            ours = replace(ours, checks=published)
         self._omits_locality &= not is_full
         if self._omits_locality:
             ours = replace(ours, services={i: row._replace(locality={}) for i, row in ours.services.items()})

@@ -24,6 +24,7 @@ from rostra.agent.checks.exposed import ExposedChecks
 from rostra.agent.checks.flaps import HELD_ABOVE, Flaps
 from rostra.agent.checks.periodic import Deadline, run_periodically
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.checks.url import without_secrets
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.registration import following
 from rostra.agent.registration.bounds import check_bytes
@@ -217,7 +218,7 @@ class CheckRunner:
             self.refresh_alias(check)
 
     def _follow(self, proxy: LocalService) -> None:
-        """Give a sidecar the maintenance mode and the overridden tags of its service."""
+        """Give a sidecar the maintenance mode, the status and the overridden tags of its service."""
         inventory = self._inventory
         service = following.service_behind(inventory, proxy)
         if service and following.follows_tags(inventory, proxy, service) and proxy.row.tags != service.row.tags:
@@ -225,13 +226,14 @@ class CheckRunner:
             for check in inventory.checks_of(proxy.row.id):
                 check.row = check.row._replace(service_tags=service.row.tags)
             self._changes.note_service(proxy.row)
-        before = inventory.checks.get(following.FOLLOWED_MAINTENANCE + proxy.row.id)
-        wanted = following.maintenance_check(inventory, proxy, service) if service else None
-        # A sidecar does not return to the mesh because its service is deregistered, but only if it is registered again.
-        if before and (service or proxy.is_new):
-            self.drop(before)
-        if wanted:
-            self.add(wanted)
+        for prefix, derive in following.DERIVED_CHECKS.items():
+            before = inventory.checks.get(prefix + proxy.row.id)
+            wanted = derive(inventory, proxy, service) if service else None
+            # A sidecar does not return to the mesh because its service is deregistered, only if it is registered again.
+            if before and (service or proxy.is_new or before.follows in inventory.services):
+                self.drop(before)
+            if wanted:
+                self.add(wanted)
 
     def refresh_alias(self, check: LocalCheck) -> None:
         """Recompute a check if it is an alias of this node or of one of its services."""
@@ -278,7 +280,9 @@ class CheckRunner:
         spec = self._exposed.routed(self._settings.at_listener(spec))
         if spec.type == "tcp" and self._settings.dials_mesh_gateway(spec):
             return await tcp.run(spec, self._settings.targets, awaits_close=True)
-        return await probe(spec, self._settings.targets)
+        result = await probe(spec, self._settings.targets)
+        target = spec.grpc or spec.http or spec.tcp or spec.udp or spec.h2ping
+        return Result(result.status, without_secrets(result.output, target))
 
     def _observe(self, check: LocalCheck, result: Result) -> None:
         if result.status != PASSING:
@@ -425,11 +429,15 @@ class HeldChanges:
 
 
 def alias_result(node: str, service_id: str, checks: Iterable[CheckRow], *, service_exists: bool) -> Result:
-    """Return the worst status among the node's own checks and, if `service_id` is set, those of that service."""
+    """Return the worst status among the node's own checks and, if `service_id` is set, those of that service.
+
+    The status that a proxy takes from its service is left out. Otherwise a service with an alias of its own proxy could
+    never recover.
+    """
     status = PASSING
     output = "No checks found."
     for check in checks:
-        if check.service_id and check.service_id != service_id:
+        if check.service_id not in ("", service_id) or check.id.startswith(following.FOLLOWED_STATUS):
             continue
         if check.status == PASSING:
             if status == PASSING:

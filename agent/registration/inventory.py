@@ -10,7 +10,9 @@ from collections import Counter
 from collections.abc import Collection, Hashable
 from typing import Generic, TypeVar
 
+from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.registration.registered import LocalCheck, LocalService
+from rostra.server.state.discovery.catalog import mesh_destination
 from rostra.server.state.engine.rows import ServiceRow
 
 K = TypeVar("K", bound=Hashable)
@@ -56,6 +58,7 @@ class Inventory:
         #: By service ID: the tags of its definition, which `enable_tag_override` does not change.
         self.defined_tags: dict[str, tuple[str, ...]] = {}
         self._proxies: Index[str] = Index()  # by the ID of the service that they represent
+        self._proxies_by_name: Index[str] = Index()  # those that give no ID, by their service's folded name
         #: By service ID ("": the node): the sum of `size_bytes` of its checks.
         self.check_bytes: Counter[str] = Counter()
         self._checks_by_service: Index[str] = Index()
@@ -73,11 +76,15 @@ class Inventory:
         return [self.checks[i] for i in self._checks_by_service[service_id]]
 
     def proxies_around(self, service_id: str) -> list[LocalService]:
-        """Return the sidecars that name this service or have this ID, or for "" all that name a service."""
+        """Return the sidecars that may represent this service or have this ID, or for "" all sidecars."""
         if not service_id:
-            return [self.services[i] for key in tuple(self._proxies.keys()) for i in self._proxies[key]]
+            indexes = self._proxies, self._proxies_by_name
+            return [self.services[i] for index in indexes for key in tuple(index.keys()) for i in index[key]]
         own = self.services.get(service_id)
-        return [own] if own and own.row.kind else [self.services[i] for i in self._proxies[service_id]]
+        if own and own.row.kind:
+            return [own]
+        by_name = self._proxies_by_name[own.row.name.lower()] if own else ()
+        return [self.services[i] for i in (*self._proxies[service_id], *by_name)]
 
     def check_count(self, service_id: str) -> int:
         return len(self._checks_by_service[service_id])
@@ -90,6 +97,8 @@ class Inventory:
         self.defined_tags[row.id] = row.tags
         if destination := destination_id(row):
             self._proxies.add(destination, row.id)
+        elif row.kind == SIDECAR:
+            self._proxies_by_name.add(mesh_destination(row).lower(), row.id)
         self.service_spellings.add(row.id.lower(), row.id)
         self.services_by_port.add(row.port, row.id)
         for _, port in upstream_listeners(row):
@@ -120,6 +129,7 @@ class Inventory:
     def _unindex_service(self, row: ServiceRow) -> None:
         del self.defined_tags[row.id]
         self._proxies.discard(destination_id(row), row.id)
+        self._proxies_by_name.discard(mesh_destination(row).lower(), row.id)
         self.services_by_port.discard(row.port, row.id)
         for _, port in upstream_listeners(row):
             self.services_by_upstream_port.discard(port, row.id)
@@ -136,7 +146,7 @@ class Inventory:
 
 def destination_id(row: ServiceRow) -> str:
     """Return the ID of the service that a sidecar represents, or ""."""
-    return str((row.proxy or {}).get("destination_service_id", "")) if row.kind == "connect-proxy" else ""
+    return str((row.proxy or {}).get("destination_service_id", "")) if row.kind == SIDECAR else ""
 
 
 def upstream_listeners(row: ServiceRow) -> list[tuple[str, int]]:

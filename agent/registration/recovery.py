@@ -59,14 +59,14 @@ class Recovery:
         return bool(causes) and all(map(self._awaits_result, causes))
 
     def _causes(self, check: LocalCheck) -> list[LocalCheck]:
-        """Return the failing checks that a local alias mirrors, also through other aliases, or else the check."""
+        """Return the failing checks that a local alias or a proxy mirrors, also indirectly, or else the check."""
         inventory = self._host.inventory
         causes = []
         pending = [check]
         visited = set[str]()
         while pending:
             one = pending.pop()
-            target = one.alias_target(self._host.node)
+            target = one.follows or one.alias_target(self._host.node)
             if target is None or (target and target not in inventory.services):
                 causes.append(one)
                 continue

@@ -54,6 +54,7 @@ class LocalCheck(Struct, eq=False):
     quiet_until: float = 0.0  # an output-only change before this time waits
     output_timer: asyncio.TimerHandle | None = None
     hold_timer: asyncio.TimerHandle | None = None
+    follows: str = ""  # the ID of the service from which a proxy takes this check, see following.py
     size_bytes: int = 0  # what it counts towards its service's size limit, see bounds.py
 
     def alias_target(self, node: str) -> str | None:

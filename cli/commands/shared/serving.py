@@ -33,21 +33,24 @@ def still_serving(call: Call, service: str, candidates: list[Json]) -> Iterator[
             behind = (row["Service"].get("Proxy") or {}).get("DestinationServiceID")
             if (node, behind) in failed:
                 yield (
-                    f"the mesh still sends calls to {behind} on node {node}:"
-                    f' give {row["Service"]["ID"]} a check with alias_service = "{behind}"'
+                    f"the mesh still sends calls to {behind} on node {node}: register it and"
+                    f" {row['Service']['ID']} with that node's agent, so that the proxy follows its checks"
                 )
 
 
 def unattached_proxies(call: Call, service_id: str) -> Iterator[str]:
-    """Yield a warning for each of this agent's proxies for the service that names none of its instances."""
+    """Yield a warning for each of this agent's proxies for the service that represents none of its instances."""
     with suppress(Failed):
         services = call.client.get(path("agent", "services"))
         name = services.get(service_id, {}).get("Service", "").lower()
         instances = {key for key, one in services.items() if one["Service"].lower() == name}
+        ports = {services[key]["Port"] for key in instances} - {0}
         for proxy_id, one in services.items():
             proxy = one.get("Proxy") or {}
             is_for_it = name and proxy.get("DestinationServiceName", "").lower() == name
-            if is_for_it and proxy.get("DestinationServiceID") not in instances:
+            named = proxy.get("DestinationServiceID")
+            is_attached = named in instances if named else proxy.get("LocalServicePort") in ports
+            if is_for_it and not is_attached:
                 yield (
                     f'{proxy_id} stays in the mesh: register it with destination_service_id = "{service_id}",'
                     f" or run `rostra maint -enable -service={proxy_id}`"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -69,7 +69,7 @@ def test_sidecars_follow_maintenance_and_overridden_tags(tmp_path):
         api.done("/v1/agent/service/register", proxy | {"Name": "unattached", "Proxy": to})
         separate = proxy | {"Name": "separate", "Proxy": to | {"DestinationServiceID": "db"}}
         warnings = str(api.put("/v1/agent/service/register", separate).headers)
-        assert "alias_service" in warnings
+        assert "alias_service" not in warnings
         assert "overridden tags" in warnings
         assert api.get("/v1/health/connect/db?mesh=all").status == 400
 
@@ -94,9 +94,32 @@ def test_sidecars_follow_maintenance_and_overridden_tags(tmp_path):
 
         api.done("/v1/agent/service/maintenance/separate?enable=true")
         api.done("/v1/agent/service/maintenance/db?enable=false")
-        api.done("/v1/agent/check/fail/service:db")
         eventually(
             "maintenance has ended", lambda: sidecars(agent, "?passing").keys() == tags.keys() - {"separate"}, 60
         )
-        eventually("db has failed", lambda: not api.passing("db"), 60)
-        assert "the mesh still sends calls to db" in agent.rostra("explain", "service", "db").err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["builtin", pytest.param("envoy", marks=needs_envoy)])
+def test_sidecar_with_its_own_check_follows_a_check_that_runs_through_it(engine):
+    with processes() as started, closing(App("127.0.0.1", "a")) as app:
+        agent = started.dev("dev", ONE_THREAD)
+        host, port = serve(agent, "db", app, Config={"engine": engine})
+        (listener,) = caller(agent, "web", "db", engine=engine)
+
+        def responds() -> bool:
+            with suppress(OSError):
+                return who(ask(listener)) == "a"
+            return False
+
+        eventually("db responds", responds, 30)
+        ready = {"Name": "ready", "ServiceID": "a", "TTL": "1h", "Status": "critical"}
+
+        agent.api.done("/v1/agent/check/register", ready)
+        eventually("the mesh sends no calls", lambda: not responds(), 30)
+        assert not sidecars(agent, "?passing")
+        assert not agent.rostra("explain", "service", "db").err
+
+        del ready["TTL"]
+        agent.api.done("/v1/agent/check/register", ready | {"TCP": f"{host}:{port}", "Interval": "1s"})
+        eventually("db responds again", responds, 30)

@@ -244,7 +244,7 @@ def test_no_more_than_a_mebibyte_is_read_or_unpacked_of_a_body(kind: str) -> Non
         ("http://bob:hunter2@h:99999/", 'Get "http://bob:***@h:99999/": dial tcp: address 99999: invalid port'),
         ("http://bob:hunter2@[::1/", "parse \"http://bob:***@[::1/\": missing ']' in host"),
         ("http://bob:hunter2@h:ssh/", 'parse "http://bob:***@h:ssh/": invalid port ":ssh" after host'),
-        ("http://bob:hun/ter2@h/", 'parse "http://bob:***@h/": invalid port ":hun" after host'),
+        ("http://bob:hun/ter2@h/", 'parse "http://bob:***@h/": invalid port ":***" after host'),
         ("http://bob:hun%zz2@h/", 'parse "http://bob:***@h/": invalid URL escape'),
         ("http://bob:hunter2@h/\x01", 'parse "http://bob:***@h/\x01": net/url: invalid control character in URL'),
         ("ftp://bob:hunter2@h/", 'Get "ftp://bob:***@h/": unsupported protocol scheme "ftp"'),
@@ -256,7 +256,7 @@ async def test_invalid_url_is_critical_and_password_is_masked(url: str, shown: s
     result = await http.run(spec(http=url))
     assert result.status == "critical"
     assert result.output.startswith(shown)
-    assert "hun" not in result.output.replace('":hun"', "")
+    assert "hun" not in result.output
 
 
 async def test_a_password_is_sent_and_never_shown() -> None:

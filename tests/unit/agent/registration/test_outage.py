@@ -63,10 +63,11 @@ def fail(w, instance):
 
 
 @pytest.mark.parametrize("check", [PROBE, TTL], ids=["probe", "ttl"])
-async def test_only_failures_that_outlast_the_outage_are_published(check, failing):
+@pytest.mark.parametrize("sidecar", [{}, {"Check": TTL}], ids=["default checks", "own check"])
+async def test_only_failures_that_outlast_the_outage_are_published(check, sidecar, failing):
     async with world() as w:
-        await register(w, "web", Check=check)
-        await register(w, "dead", Check=check)
+        await register(w, "web", sidecar, Check=check)
+        await register(w, "dead", sidecar, Check=check)
         async with outage(w) as healthy:
             failing.add("dead")
             fail(w, "web")
