@@ -75,7 +75,7 @@ _OFF = GuardRow(percent=100)
 
 def settings_of(tables: Lookups) -> GuardRow:
     """Return the settings that an operator has stored, or else the defaults of the cluster's feature level."""
-    return tables.guard.get("", _OFF if tables.level >= OFF_BY_DEFAULT_SINCE else _ON)
+    return tables.guard.get("") or (_OFF if tables.level >= OFF_BY_DEFAULT_SINCE else _ON)
 
 
 def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
