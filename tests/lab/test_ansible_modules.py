@@ -139,10 +139,10 @@ def test_pruning_removes_only_the_owners_unlisted_objects(ansible: Ansible, clos
         "intentions": ["b", "theirs"],
     }
     moved = {"Kind": "service-intentions", "Name": "b", "Sources": [{"Name": "x", "Action": "deny"}]}
-    role(rostra_kv={"b": [2]}, rostra_config_entries=[moved])
+    role(rostra_kv={"b": [2]}, rostra_policies={}, rostra_config_entries=[moved])
     assert _content(closed)["intentions"] == ["b", "theirs"]
     closed.api.put(f"/v1/kv/rostra.rostra.site?token={MANAGEMENT}", b'["b", "theirs"]')  # by one who may write that key
-    role()
+    role(rostra_kv={}, rostra_config_entries=[], rostra_intentions=[])
     assert _content(closed) == {name: ["theirs"] for name in ("keys", "policies", "intentions")}
 
 
@@ -158,6 +158,46 @@ def test_pruning_deletes_the_owners_deny_and_keeps_that_of_another_writer(ansibl
     assert pruned["names"] == ["x => own"]
     (deleted,) = ansible.play(task(closed, "intention", {"source": "x", "destination": "changed", "state": "absent"}))
     assert deleted["diff"]["before"]["x => changed"]["Action"] == "deny"
+
+
+@pytest.mark.long
+def test_tasks_end_their_own_denies_and_fail_at_those_of_other_writers(ansible: Ansible, closed: Agent) -> None:
+    def pair(destination: str, **options: str) -> Task:
+        return task(closed, "intention", {"source": "x", "destination": destination, **options})
+
+    def entry(name: str, action: str) -> dict[str, Any]:
+        return {"Kind": "service-intentions", "Name": name, "Sources": [{"Name": "x", "Action": action}]}
+
+    closed.api.done(f"/v1/config?token={MANAGEMENT}", entry("urgent", "deny"))
+    entries = {"owner": "files", "entries": [entry("urgent", "allow"), entry("other", "allow")]}
+
+    _, flipped, of_task, of_entries, *deleted = ansible.play(
+        pair("flipped", action="deny"),
+        pair("flipped"),
+        pair("urgent"),
+        task(closed, "config_entry", entries),
+        *(pair(name, state="absent") for name in ("flipped", "urgent", "other")),
+    )
+
+    assert (flipped["changed"], flipped["failed"]) == (True, False)
+    for failure in (of_task, of_entries):
+        assert failure["failed"]
+        assert "the deny x => urgent" in failure["msg"]
+    assert [next(iter(one["diff"]["before"].values()))["Action"] for one in deleted] == ["allow", "deny", "allow"]
+
+
+@pytest.mark.long
+def test_empty_selector_is_refused(ansible: Ansible, closed: Agent) -> None:
+    results = ansible.play(
+        task(closed, "acl_token", {"description": "", "state": "absent"}),
+        task(closed, "intention", {"source": "", "destination": "db", "action": "deny"}),
+        task(closed, "intention", {"intentions": None, "prune_peers": True}),
+        task(closed, "config_entry", {"entries": None, "owner": "files"}),
+        task(closed, "config_entry", {"entries": [], "owner": ""}),
+        task(closed, "kv", {"values": None, "owner": "files"}),
+        task(closed, "acl_policy", {"policies": None, "owner": "files"}),
+    )
+    assert [one["failed"] for one in results] == [True] * len(results), results
 
 
 def test_entries_are_written_in_any_order_and_removed_with_their_owner(ansible: Ansible, closed: Agent) -> None:

@@ -3,9 +3,6 @@
 The test runs the code of the module `rostra_content` in this process, and reads the cluster after each of its writes.
 """
 
-import contextlib
-import importlib
-import io
 import itertools
 import random
 from types import SimpleNamespace
@@ -14,8 +11,10 @@ import pytest
 
 from rostra.acl.intention import Origin, decide
 from rostra.acl.permission import HttpIntention
-from rostra.cli.main import main as rostra
-from tests.support.ansible import IS_HERE, Ansible
+from tests.support.ansible import IS_HERE
+from tests.support.lab.content import HOST, module
+
+__all__ = ["module"]
 
 pytestmark = [pytest.mark.lab, pytest.mark.skipif(not IS_HERE, reason="no ansible-playbook: `make lab` installs it")]
 
@@ -31,23 +30,6 @@ def agent(module_processes):
     found = module_processes.dev()
     found.api.done("/v1/connect/intentions/exact?source=foreign&destination=z", {"Action": "deny"})
     return found
-
-
-@pytest.fixture
-def module(tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(Ansible(tmp_path).directory)
-    return importlib.import_module("ansible_collections.rostra.rostra.plugins.modules.rostra_content")
-
-
-def run_command(words, **_options):
-    with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(io.StringIO()) as errors:
-        status = rostra(words[1:])
-    return status, output.getvalue(), errors.getvalue()
-
-
-HOST = SimpleNamespace(
-    params={"ca_file": None}, get_bin_path=lambda name, required: name, run_command=run_command, warn=lambda text: None
-)
 
 
 def random_content(chance, cluster):

@@ -98,7 +98,8 @@ def test_listeners_that_the_node_could_not_open_yet_get_a_warning(ansible):
     assert "127.0.0.1:9090 (ports.http), because another program uses that port" in warnings
     assert "10.77.0.250:8600 (ports.dns), because the host does not have that address" in warnings
     assert "api-1 needs a restart to apply" in warnings
-    del api["rostra_http_port"], api["rostra_config"]
+    del api["rostra_http_port"]
+    api["rostra_config"] = {}
     assert "would not start" not in play(ansible, "site", "--limit=api-1").stderr
 
 
@@ -138,20 +139,22 @@ def test_misspelt_variables_delete_nothing(ansible):
     api = hosts_of(ansible, "rostra_agents")["api-1"]
     common["rostra_intention"] = common.pop("rostra_intentions")
     common["rostra_kvs"] = common.pop("rostra_kv")
+    common["rostra_nftables"] = common.pop("rostra_firewall")
     common["rostra_policy"] = {"none-exists-yet": ""}
     api["rostra_service"] = api.pop("rostra_services")
 
     output = refusal(ansible)
 
-    assert "rostra_intention looks like rostra_intentions, which is undefined" in output
-    assert "rostra_kvs looks like rostra_kv," in output
-    assert "api-1: rostra_service looks like rostra_services," in output
-    assert "rostra_policy looks like" not in output
+    assert "s1: rostra_intentions is undefined" in output
+    assert "rostra_kv is undefined" in output
+    assert "api-1: rostra_services is undefined" in output
+    assert "s1, api-1: rostra_firewall is undefined" in output
+    assert "rostra_policies is undefined" not in output
 
 
-def test_removed_variables_delete_their_objects_and_the_summary_names_what_is_left(ansible):
+def test_emptied_variables_delete_their_objects_and_the_summary_names_what_is_left(ansible):
     common = ansible.inventory["all"]["vars"]
-    del common["rostra_kv"]
+    common["rostra_kv"] = {}
     common["rostra_version"] = "9.9.9"
     hosts_of(ansible, "rostra_agents")["api-1"]["rostra_services"].pop(0)
 

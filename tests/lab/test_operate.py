@@ -235,11 +235,15 @@ def test_dns_answers_are_explained(ansible: Ansible) -> None:
     assert "critical" in service, service
 
 
-def test_destroy_leaves_nothing_behind(ansible: Ansible, bare: dict[str, dict[str, set[str]]]) -> None:
+def test_destroy_leaves_only_the_backups(ansible: Ansible, bare: dict[str, dict[str, set[str]]]) -> None:
     host = ansible.lab.hosts
     refused = ansible.play("destroy")
     assert refused.returncode != 0
     assert "Name the hosts to remove Rostra from" in refused.stdout
+
+    backups = {name: traces(host[name], ansible.lab.tree)["files"] for name in bare}
+    backups = {name: {file for file in files if "var/backups/rostra/" in file} for name, files in backups.items()}
+    assert any(backups.values())
 
     steps = follow(ansible, "Remove")
     next(steps)
@@ -248,4 +252,8 @@ def test_destroy_leaves_nothing_behind(ansible: Ansible, bare: dict[str, dict[st
     next(steps)
     for name, before in bare.items():
         after = traces(host[name], ansible.lab.tree)
+        if backups[name]:
+            assert backups[name] <= after["files"]
+            assert host[name].said("find", "/var/backups/rostra", "!", "-user", "root") == ""
+            after["files"] -= {"+ var/backups/rostra", *backups[name]}
         assert not {kind: after[kind] ^ before[kind] for kind in before if after[kind] != before[kind]}, name

@@ -65,7 +65,7 @@ def render(collection: Path, inventory: Path, directory: Path) -> dict[str, Any]
 
 def _composed(wanted: dict[str, Any]) -> dict[str, Any]:
     agent_config = plugin("module_utils.agent_config")
-    kept = dict.fromkeys([*agent_config.NEW_HOST_SWITCHES, "reconnect_timeout"])
+    kept = dict.fromkeys([*agent_config.KEPT_SWITCHES, "reconnect_timeout"])
     return json.loads(agent_config.compose(wanted, kept, (), 0))
 
 

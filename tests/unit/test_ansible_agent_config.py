@@ -17,11 +17,11 @@ DAY = {"reconnect_timeout": "24h"}
 ALL_SWITCHES = ["mesh", "http", "replace_forwarded_headers"]
 #: The host's files, what differs from the role's defaults, and the expected settings.
 HOSTS = {
-    "new": ({}, {}, NEW | REPLACES | WEEK),
-    "new, declined": ({}, {"switches": {"mesh": False}}, OFF | REPLACES | WEEK),
-    "new, among servers with a timeout": ({}, {"kept_by_servers": [{}, DAY]}, NEW | REPLACES | DAY),
-    "new, among servers without one": ({}, {"kept_by_servers": [{"reconnect_timeout": None}]}, NEW | REPLACES),
-    "new, overridden": ({}, {"overrides": {"offline_start": {"mesh": False}} | DAY}, OFF | REPLACES | DAY),
+    "new": ({}, {}, NEW | WEEK),
+    "new, declined": ({}, {"switches": {"mesh": False}}, OFF | WEEK),
+    "new, among servers with a timeout": ({}, {"kept_by_servers": [{}, DAY]}, NEW | DAY),
+    "new, among servers without one": ({}, {"kept_by_servers": [{"reconnect_timeout": None}]}, NEW),
+    "new, overridden": ({}, {"overrides": {"offline_start": {"mesh": False}} | DAY}, OFF | DAY),
     "rerun": ({"rostra.json": NEW | REPLACES | DAY, "node-id": ""}, {}, NEW | REPLACES | DAY),
     "upgraded with mesh": ({"rostra.json": ON, "node-id": ""}, {}, ON),
     "upgraded": ({"rostra.json": {}, "node-id": ""}, {}, {}),
@@ -42,3 +42,17 @@ def test_only_new_hosts_get_the_new_defaults(files, given, expected, tmp_path):
     text = agent_config.compose(wanted | given, kept, given.get("unsupported", ()), 0)
 
     assert json.loads(text) == {"server": True} | expected
+
+
+@pytest.mark.parametrize(
+    ("previous", "guessed", "expected"),
+    [(["a", "b"], ["ssh"], ["a", "b", "c"]), (None, ["ssh"], ["a", "ssh", "c"]), (["b"], [], ["a", "ssh", "c"])],
+)
+def test_guessed_address_of_a_server_does_not_replace_one_that_the_host_has(previous, guessed, expected, tmp_path):
+    (tmp_path / "rostra.json").write_text(json.dumps({"retry_join": previous}))
+    wanted = {"switches": {}, "key_prefixes": [], "kept_by_servers": [], "overrides": {}, "guessed_servers": guessed}
+    wanted["settings"] = {"server": False, "retry_join": ["a", "ssh", "c"]}
+
+    text = agent_config.compose(wanted, agent_config.kept_settings(tmp_path, tmp_path), (), 0)
+
+    assert json.loads(text)["retry_join"] == expected

@@ -20,6 +20,7 @@ fleets = plugin("plugin_utils.fleet")
 rules = plugin("plugin_utils.rules")
 runs = plugin("plugin_utils.run")
 preflight = plugin("plugin_utils.preflight")
+plays = plugin("plugin_utils.plays")
 spelling = plugin("plugin_utils.spelling")
 
 GROUPS = {"rostra_servers": ["s1", "s2", "s3"], "rostra_agents": ["web", "db"]}
@@ -38,9 +39,10 @@ class Checked(NamedTuple):
     @property
     def result(self):
         """All that tasks would act on."""
-        hidden = ("unknown", "invalid", "problems")
+        hidden = ("unknown", "invalid", "problems", "undefined")
         models = {host: {name: one[name] for name in one if name not in hidden} for host, one in self.models.items()}
-        return models, content.wanted_objects(self.inventory.node("s1").variables, is_secondary=False)
+        wanted = content.wanted_objects(self.inventory.node("s1").variables, is_secondary=False)
+        return models, wanted | {"undefined": None}
 
 
 def check(common=None, own=None, *, limit=HOSTS, scope="content") -> Checked:
@@ -59,6 +61,12 @@ def check(common=None, own=None, *, limit=HOSTS, scope="content") -> Checked:
     fleet = fleets.Fleet(inventory, models, scope)
     result = fleet.check()
     return Checked(models, result, "\n".join(fleet.problems.lines()), "\n".join(fleet.warnings.lines()), inventory)
+
+
+def undefined_in(checked):
+    """Return the variables that must remove nothing, on the host db or in the cluster."""
+    queries = checked.fleet["undefined_content"]
+    return {*checked.models["db"]["undefined"], *(name for one in queries for name in one["content"]["undefined"])}
 
 
 #: Values for the variables that the values by type do not suit.
@@ -154,10 +162,7 @@ def test_every_shape_of_a_variable_has_the_clean_result_or_is_refused_by_name(na
         checked = with_variable(written, value)
         assert f"{written} is not a variable of Rostra, and has no effect. Did you mean" in checked.warnings
         short = name.removeprefix("rostra_")
-        if short in content.PRUNED:
-            assert checked.fleet["suspected_content"][0]["suspects"] == {short: written}
-        if short in fleets.HOST_OBJECTS:
-            assert checked.fleet["suspects"]["db"] == {short: written}
+        assert (short in undefined_in(checked)) is (name in variables.EMPTY)
 
     on_one_host = check(own={"db": {name: value}})
     if name.removeprefix("rostra_") in content.CLUSTER_WIDE:
@@ -269,7 +274,8 @@ def test_play_is_not_stopped_by_a_variable_that_it_does_not_use(scope):
         (DENY | {"source": "['batch', 'cron']"}, ["batch", "cron"]),
         (DENY | {"source": "[batch, cron]"}, ["batch", "cron"]),
         (DENY | {"source": "[batch]"}, ["batch"]),
-        (DENY | {"source": "batch, cron"}, ["batch, cron", "batch", "cron"]),
+        (DENY | {"source": "batch, cron"}, ["batch", "cron"]),
+        (DENY | {"source": ["batch job"]}, ["batch job"]),
         (DENY | {"source": "batch,cron", "action": "allow"}, ["batch,cron"]),
     ],
 )
@@ -284,8 +290,11 @@ def test_several_sources_get_one_intention_each_and_a_comma_allows_nobody_else(i
 
 
 @pytest.mark.parametrize("source", ["batch cron", "batch;cron", "batch|cron"])
-def test_deny_of_names_with_another_separator_gets_a_warning(source):
-    assert "It denies none of its parts" in check({"rostra_intentions": [DENY | {"source": source}]}).warnings
+def test_deny_of_names_with_another_separator_is_refused(source):
+    entry = {"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": source, "Action": "deny"}]}
+    for given in ({"rostra_intentions": [DENY | {"source": source}]}, {"rostra_config_entries": [entry]}):
+        assert "would deny none of its parts: write [batch, cron]" in check(given).problems
+    assert check({"rostra_intentions": [DENY | {"source": source, "action": "allow"}]}).problems == ""
 
 
 def test_list_as_text_needs_no_quotes():
@@ -325,6 +334,13 @@ def test_deny_of_one_server_is_written_but_stops_a_run_that_would_delete_it():
     assert "s1: rostra_intentions is cluster-wide" in check(own=own, limit=["s2"]).problems
 
 
+def test_limit_that_leaves_out_the_first_server_does_not_delete_its_objects():
+    own = {"s1": {"rostra_kv": {"a": "1", "b": "2"}}, "s2": {"rostra_kv": {"a": "1"}}}
+    assert "whose objects it would delete" in check(own=own, limit=["s2"]).problems
+    assert check(own=own).problems == ""
+    assert check({"rostra_kv": {"a": "1"}}, limit=["s2"]).problems == ""
+
+
 @pytest.mark.parametrize(
     "name", ["rostra_intentions_of_web", "rostra_service_port", "rostra_team", "rostra_kv_extra", "roster", "rosa_kv_x"]
 )
@@ -336,7 +352,7 @@ def test_similar_variable_that_another_uses_or_beside_the_known_one_stops_nothin
     assert check({"rostra_service": "web", "rostra_leaf_cert_ttl": "{{ rostra_service }}"}).warnings == ""
     checked = check({"rostra_intention": [DENY], "rostra_intentions": []})
     assert "Did you mean rostra_intentions?" in checked.warnings
-    assert checked.fleet["suspected_content"] == []
+    assert "intentions" not in undefined_in(checked)
 
 
 @pytest.mark.parametrize("name", ["rostra_tls_enable", "rostra_domain", "rostra_recursors"])
@@ -344,17 +360,18 @@ def test_variable_of_the_role_for_consul_points_to_rostra_config(name):
     assert "rostra_config" in check({name: "any"}).warnings
 
 
-def test_services_that_rostra_config_replaces_get_a_warning():
+def test_services_that_rostra_config_replaces_are_refused():
     checked = check({"rostra_services": [{"name": "a"}], "rostra_config": {"services": [{"name": "b"}]}})
-    assert "rostra_services has no effect" in checked.warnings
+    assert "rostra_config would replace rostra_services" in checked.problems
 
 
 def test_missing_facts_outside_the_limit_stop_only_a_firewall():
     own = {host: {"rostra_bind_address": UNDEFINED} for host in ("s2", "db")}
     checked = check(own=own, limit=["s1", "web"])
     assert checked.problems == ""
-    assert checked.warnings.startswith("s2: other nodes get this server's ansible_host")
+    assert checked.warnings.startswith("s2: new nodes get this server's ansible_host")
     assert checked.models["web"]["agent_config"]["settings"]["retry_join"] == ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
+    assert checked.models["web"]["agent_config"]["guessed_servers"] == ["127.0.0.2"]
     refused = check({"rostra_firewall": True}, own, limit=["s1", "web"]).problems
     assert refused.startswith("s2, db: rostra_firewall needs this host's address, but rostra_bind_address cannot")
 
@@ -428,18 +445,93 @@ def run_of(checked, **found):
 
 
 @pytest.mark.parametrize(
-    ("preview", "members", "is_stopped"),
+    ("value", "is_explicit"),
     [
-        ({"deleted": {"rostra_kv": 2}}, ["s1"], True),
-        ({"deleted": {}}, ["s1"], False),
-        ({}, ["s2"], True),
-        ({}, [], False),
+        *((value, True) for value in ([], {}, "[]", "{{ mine }}", "{{ mine + also_mine }}")),
+        *((value, False) for value in (None, "", [None], "{{ lenient }}", "{{ missing | default([]) }}")),
+        *((f"{{{{ {source} }}}}", False) for source in ("query('fileglob', '*.json')", "'*.json' | fileglob")),
     ],
 )
-def test_misspelling_stops_the_run_only_if_it_may_delete_objects(preview, members, is_stopped):
-    checked = check({"rostra_kvs": {"a": "b"}})
-    previews = [{"item": query, **preview} for query in checked.fleet["suspected_content"]]
-    assert bool(run_of(checked).problems(members, previews, [])) is is_stopped
+def test_only_an_explicitly_empty_value_may_remove_everything(value, is_explicit):
+    raw = {"rostra_services": value, "mine": [], "also_mine": "{{ mine }}", "lenient": "{{ missing | d([]) }}"}
+    given = variables.Variables(raw, lambda one: [] if "{{" in str(one) else one)
+    assert not given.converted("rostra_services")
+    assert given.is_emptied("rostra_services") is is_explicit
+
+
+def test_blank_list_of_peer_intentions_leaves_them_alone():
+    assert "peer_intentions" not in check({"rostra_peer_intentions": ""}).result[1]
+    assert check({"rostra_peer_intentions": []}).result[1]["peer_intentions"] == []
+
+
+def test_role_leaves_unset_each_variable_whose_empty_value_removes_something():
+    defaults = variables.yaml_load((variables.COLLECTION / "roles/rostra/defaults/main.yml").read_text())
+    assert {defaults[name] for name in variables.EMPTY} == {None}
+
+
+@pytest.mark.parametrize(
+    ("name", "found", "lost"),
+    [
+        ("services", {"configured": {"services": ["web"]}}, "web"),
+        ("checks", {"configured": {"checks": ["disk"]}}, "disk"),
+        ("mesh_gateway", {"configured": {"services": ["mesh-gateway"]}}, "mesh-gateway"),
+        ("https_port", {"configured": {"services": ["rostra-agent"]}}, "rostra-agent"),
+        ("config", {"configured": {"settings": ["acl.enabled", "acl.token_secrets"]}}, "acl.token_secrets"),
+        ("max_feature_level", {"configured": {"settings": ["max_feature_level"]}}, "max_feature_level"),
+        ("offline_key_prefixes", {"configured": {"settings": ["offline_start.key_prefixes"]}}, "offline_start.key_"),
+        ("firewall", {"has_rules": True}, "the firewall rules"),
+        ("envoy", {"has_envoy": True, "needs_file": True}, "Envoy"),
+    ],
+)
+def test_undefined_variable_of_a_host_stops_the_run_only_if_it_has_something_to_remove(name, found, lost):
+    def losses(given, host):
+        return list(preflight.losses(check(given).models["db"], host))
+
+    empty = variables.EMPTY[f"rostra_{name}"]
+    (error,) = losses({}, MEMBER | found)
+    assert f"would remove {lost}" in error
+    assert f"`rostra_{name}: {json.dumps(empty)}`" in error
+    assert losses({f"rostra_{name}": empty}, MEMBER | found) == []
+    assert losses({}, MEMBER) == []
+
+
+def test_settings_that_other_variables_write_are_not_attributed_to_rostra_config():
+    agent_config = plugin("module_utils.agent_config")
+    given = {"rostra_consul_api": "1.22", "rostra_wan_address": "127.0.0.9", "rostra_offline_key_prefixes": ["a/"]}
+    wanted = check(given | {"rostra_datacenters": ["dc1"], "rostra_datacenter": "dc1"}).models["s1"]["agent_config"]
+    kept = dict.fromkeys(agent_config.KEPT_SWITCHES, True)
+
+    written = json.loads(agent_config.compose(wanted | {"kept_by_servers": []}, kept, (), 11))
+
+    assert set(agent_config.setting_names(written)) == agent_config.SETTINGS_OF_VARIABLES
+
+
+def test_services_in_rostra_config_need_no_rostra_services():
+    model = check({"rostra_config": {"services": [{"name": "a"}]}}).models["db"]
+    assert list(preflight.losses(model, MEMBER | {"configured": {"services": ["a", "b"]}})) == []
+
+
+def test_cluster_that_does_not_respond_to_the_preview_can_be_repaired():
+    checked = check()
+    (query,) = checked.fleet["undefined_content"]
+    assert run_of(checked).problems([{"item": query, "msg": "no leader"}], []) == []
+    assert run_of(checked).problems([{"item": query, "undefined": ["no keys"]}], []) == ["s1: no keys"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "is_selected"),
+    [
+        *((pattern, True) for pattern in ("all", "s1", "a:rostra_servers", ["web", "s*"], "!web", "all:&dc1")),
+        *((pattern, False) for pattern in ("web", "rostra_agents", "all:!dc1", "rostra_servers,&dc2")),
+    ],
+)
+def test_variables_of_a_play_apply_only_to_the_hosts_that_it_selects(pattern, is_selected):
+    assert plays.selects(pattern, "s1", ["rostra_servers", "dc1"]) is is_selected
+
+
+@pytest.mark.parametrize(("directory", "is_among"), [("/var/lib/rostra/backups", True), ("/var/lib/rostra2", False)])
+def test_backups_inside_a_directory_that_destroy_deletes_are_recognized(directory, is_among):
+    assert check({"rostra_backup_dir": directory}).models["s1"]["has_backups_among_traces"] is is_among
 
 
 def test_new_agent_is_refused_only_if_every_server_would_refuse_it():
@@ -447,7 +539,7 @@ def test_new_agent_is_refused_only_if_every_server_would_refuse_it():
 
     def problems(*admitted):
         texts = (base64.b64encode(f"ip saddr {{ 127.0.0.1, {address} }} accept".encode()) for address in admitted)
-        return run.problems([], [], [{"item": {"key": host}, "content": text} for host, text in zip(HOSTS, texts)])
+        return run.problems([], [{"item": {"key": host}, "content": text} for host, text in zip(HOSTS, texts)])
 
     assert "db: the firewall rules of s1, s2, s3 lack" in problems("127.0.0.50", "127.0.0.50", "127.0.0.50")[0]
     assert problems("127.0.0.50", "127.0.0.5", "127.0.0.50") == []

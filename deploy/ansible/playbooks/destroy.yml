@@ -4,12 +4,8 @@
   gather_facts: false
   tasks:
     - name: Require rostra_destroy
-      ansible.builtin.assert:
-        that: rostra_destroy | default('', true) | string | length > 0
-        quiet: true
-        fail_msg: >-
-          Name the hosts to remove Rostra from, with all its data and backups: -e rostra_destroy=web-1,
-          or -e rostra_destroy=all for the whole cluster
+      rostra.rostra.rostra_inventory:
+        step: check_destroy
       run_once: true
 
     - name: Require that the inventory has each host
@@ -23,7 +19,7 @@
       run_once: true
 
 - name: Determine the hosts to remove Rostra from
-  hosts: &hosts "{{ rostra_destroy if rostra_destroy | default('all') != 'all' else 'rostra_servers:rostra_agents' }}"
+  hosts: &hosts "{{ 'rostra_servers:rostra_agents' if rostra_destroy | default('') == 'all' else rostra_destroy | default('!all') }}"
   become: true
   gather_facts: false
   tasks:
@@ -42,6 +38,19 @@
         that: not rostra_redirect.stat.exists
         quiet: true
         fail_msg: "{{ inventory_hostname }} answers on Consul's ports: run `rostra migrate front -undo` there first"
+      any_errors_fatal: true
+
+    - name: Find backups in a directory that the play deletes
+      ansible.builtin.find:
+        paths: "{{ rostra_model.backup_dir }}"
+      register: rostra_endangered
+      when: rostra_model.has_backups_among_traces
+
+    - name: Stop if the backups would be deleted
+      ansible.builtin.assert:
+        that: rostra_endangered.files | default([]) | length == 0
+        quiet: true
+        fail_msg: "{{ rostra_model.backup_dir }} on {{ inventory_hostname }} is in a directory that this play deletes: move or delete its files first"
       any_errors_fatal: true
 
     - name: Require the servers
@@ -69,7 +78,7 @@
       when: inventory_hostname not in groups['rostra_servers']
 
 - name: Remove the servers, one at a time
-  hosts: "{{ ([rostra_destroy if rostra_destroy | default('all') != 'all' else 'rostra_servers'] | flatten) + ['&rostra_servers'] }}"
+  hosts: "{{ ([rostra_destroy | default('!all')] | flatten) + ['&rostra_servers'] }}"
   become: true
   gather_facts: false
   any_errors_fatal: true

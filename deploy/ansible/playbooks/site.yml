@@ -47,7 +47,7 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: leaf_ttl.yml
-      when: rostra_is_prepared is defined and rostra_model.leaf_cert_ttl | length > 0
+      when: rostra_is_prepared is defined
 
 # The servers take part, because Ansible would end the whole run if all hosts of a play failed.
 - name: Start the client agents, and configure DNS forwarding and Prometheus
@@ -76,6 +76,8 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: content.yml
+      vars:
+        rostra_fails_later: true
       when: rostra_is_prepared is defined # a check ends before, on a new host
 
     - name: Create the recovery key
@@ -96,3 +98,12 @@
       ansible.builtin.import_role:
         name: rostra.rostra.rostra
         tasks_from: site_summary.yml
+
+- name: Fail if the inventory contradicts another writer's deny
+  hosts: rostra_servers
+  gather_facts: false
+  tasks:
+    - name: Name the denies that were kept
+      ansible.builtin.import_role:
+        name: rostra.rostra.rostra
+        tasks_from: kept_denies.yml

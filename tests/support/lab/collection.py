@@ -136,10 +136,10 @@ def wheels_of(lab: hosts.Lab, version: str, *, starts: bool = True, level: int =
     return wheels
 
 
-def released_collection(lab: hosts.Lab) -> Path:
-    """Return the source of the collection of `RELEASED`. It needs the git history."""
+def released_collection(lab: hosts.Lab, version: str = RELEASED) -> Path:
+    """Return the source of a release's collection. It needs the git history."""
     archive = lab.directory / "released.tar"
-    hosts.run("git", "-C", str(REPO), "archive", f"--output={archive}", COMMITS[RELEASED], "deploy")
+    hosts.run("git", "-C", str(REPO), "archive", f"--output={archive}", COMMITS[version], "deploy")
     hosts.run("tar", "-C", str(lab.directory), "-xf", str(archive))
     return lab.directory / "deploy/ansible"
 

@@ -10,9 +10,10 @@ from contextlib import suppress
 from functools import cache, cached_property
 from typing import Any
 
+from ansible.inventory.host import Host
 from ansible.plugins.action import ActionBase
 from ansible_collections.rostra.rostra.plugins.module_utils.changes import redacted
-from ansible_collections.rostra.rostra.plugins.plugin_utils import content, preflight
+from ansible_collections.rostra.rostra.plugins.plugin_utils import content, plays, preflight
 from ansible_collections.rostra.rostra.plugins.plugin_utils.controller import why_not_lasting
 from ansible_collections.rostra.rostra.plugins.plugin_utils.fleet import Fleet
 from ansible_collections.rostra.rostra.plugins.plugin_utils.model import SETTINGS, Inventory, Node
@@ -42,8 +43,10 @@ class ActionModule(ActionBase):
         steps = {
             "read_host": self._read_host,
             "check_inventory": self._check_inventory,
+            "check_destroy": self._check_destroy,
             "check_run": self._check_run,
             "check_host": self._check_host,
+            "check_losses": self._check_losses,
             "read_content": self._read_content,
             "place_key": self._place_key,
             "summarize": self._summarize,
@@ -55,6 +58,8 @@ class ActionModule(ActionBase):
         return {**checked_model(node), "vault_values": self._vault_values(node.variables, SETTINGS)}
 
     def _check_inventory(self) -> Json:
+        if problem := plays.strategy_problem(self._task.get_play().strategy, self._vars["ansible_play_hosts_all"]):
+            return {"failed": True, "msg": problem}
         hosts = self._vars["ansible_play_batch"]
         models = {str(host): model for host in hosts if (model := self._raw(host).get("rostra_model"))}
         fleet = Fleet(self._inventory, models, self._task.args["scope"])
@@ -70,12 +75,15 @@ class ActionModule(ActionBase):
             self._display.warning(redacted(warning, secrets))
         return {"failed": True, "msg": [redacted(line, secrets) for line in problems]} if problems else result
 
+    def _check_destroy(self) -> Json:
+        """Check `rostra_destroy` as the keyword `hosts` sees it, which is without the inventory's variables."""
+        given = self._task.get_variable_manager().get_vars(play=self._task.get_play())
+        problem = plays.destroy_problem(self._variables(given).get("rostra_destroy"))
+        return {"failed": True, "msg": problem} if problem else {}
+
     def _check_run(self) -> Json:
-        members = [one["item"] for one in self._results("rostra_states") if one.get("stat", {}).get("exists")]
         run = self._run(self._vars["ansible_play_batch"])
-        problems = run.problems(
-            members, self._results("rostra_previewed_deletions"), self._results("rostra_read_firewalls")
-        )
+        problems = run.problems(self._results("rostra_previewed_deletions"), self._results("rostra_read_firewalls"))
         return {"failed": True, "msg": problems} if problems else {}
 
     def _check_host(self) -> Json:
@@ -90,6 +98,12 @@ class ActionModule(ActionBase):
             result.update(msg=limits, _ansible_verbose_always=True)
         problems = result.pop("problems")
         return {"failed": True, "msg": f"{self._host}: {'; '.join(problems)}"} if problems else result
+
+    def _check_losses(self) -> Json:
+        """Do the part of `check_run` that a play needs if it changes a host without preparing it."""
+        model = self._vars["rostra_model"]
+        errors = list(preflight.losses(model, self._vars["rostra_looked"]["host"])) if "agent_config" in model else []
+        return {"failed": True, "msg": errors} if errors else {}
 
     def _read_content(self) -> Json:
         """Read the variables that the check has compared with all others, even if their server is down."""
@@ -118,7 +132,26 @@ class ActionModule(ActionBase):
 
     @cached_property
     def _inventory(self) -> Inventory:
-        return Inventory(self._vars["groups"], lambda host: self._variables(self._raw(host), host), os.getcwd())
+        return Inventory(
+            self._vars["groups"],
+            lambda host: self._variables(self._as_in_own_task(host), host),
+            os.getcwd(),
+            lambda host: self._variables(self._raw(host), host),
+        )
+
+    def _as_in_own_task(self, host: str) -> Mapping[str, Any]:
+        """Return a host's variables with those of the play, its imports and its roles, which `hostvars` lacks."""
+        if host == self._host:
+            return self._vars
+        raw = self._raw(host)
+        play = self._task.get_play()
+        if host in self._vars["ansible_play_hosts_all"] or plays.selects(play.hosts, host, raw.get("group_names", ())):
+            stand_in = Host(host)  # the real one is not accessible, but `raw` has all that it and its groups define
+            stand_in.vars = dict(raw)
+            found = self._task.get_variable_manager().get_vars(play=play, host=stand_in, task=self._task)
+            return {**found, "group_names": raw["group_names"]}
+        address = raw.get("rostra_model", {}).get("bind_address")  # from an earlier play, with its own variables
+        return {**raw, "rostra_bind_address": address} if address else raw
 
     @cached_property
     def _raw(self) -> Any:
@@ -144,7 +177,8 @@ class ActionModule(ActionBase):
                 return self._templar
             shared = {name: value for name, value in self._vars.items() if name.startswith(_OF_THE_PLAY)}
             shared["rostra_is_server"] = other_host in self._inventory.servers
-            scope = {**self._task._role.get_default_vars(), **shared, **raw}
+            defaults = self._task._role.get_default_vars() if self._task._role else {}
+            scope = {**defaults, **shared, **raw}
             return self._templar.copy_with_new_env(available_variables=scope)
 
         def render(value: Any) -> Any:

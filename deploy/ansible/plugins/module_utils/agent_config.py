@@ -1,7 +1,7 @@
 """Compose a host's rostra.json from the inventory and from the settings that the host keeps.
 
-Some settings are defaults only for new hosts, because an upgrade must not put keys on disk, change the headers or reads
-that applications get, or remove nodes. Any other host keeps its values, or their absence.
+Some settings are defaults only for new hosts, because an upgrade must not put keys on disk, change the reads that
+applications get, or remove nodes. Any other host keeps its values, or their absence.
 """
 
 from __future__ import annotations
@@ -14,8 +14,19 @@ from typing import Any
 
 from .shapes import as_list, field
 
-#: {key: its block} of the switches that are on for a new host. Older releases refuse some of them.
-NEW_HOST_SWITCHES = {"mesh": "offline_start", "http": "offline_start", "replace_forwarded_headers": "proxy"}
+#: {key: its block} of the switches whose values a host keeps. Older releases refuse some of them.
+KEPT_SWITCHES = {"mesh": "offline_start", "http": "offline_start", "replace_forwarded_headers": "proxy"}
+_ON_FOR_NEW_HOSTS = ("mesh", "http")
+#: The settings that the plays write without rostra_config.
+SETTINGS_OF_VARIABLES = frozenset(
+    {
+        *("node_name", "datacenter", "primary_datacenter", "data_dir", "server", "retry_join", "reconnect_timeout"),
+        *("bind_addr", "client_addr", "advertise_addr_wan", "addresses.https", "ports.http", "ports.dns"),
+        *("ports.https", "acl.enabled", "acl.default_policy", "acl.enable_token_persistence", "consul_api"),
+        *("services", "checks", "max_feature_level", "offline_start.key_prefixes"),
+        *(f"{block}.{key}" for key, block in KEPT_SWITCHES.items()),
+    }
+)
 NEW_SITE_RECONNECT_TIMEOUT = "168h"
 #: {key in `ports`: the setting with its default address}
 _LISTENERS = {
@@ -31,17 +42,17 @@ def kept_settings(config_dir: Path, data_dir: Path) -> dict[str, Any]:
         config = json.loads((config_dir / "rostra.json").read_bytes())
     except FileNotFoundError:
         if not (data_dir / "node-id").exists():
-            return dict.fromkeys(NEW_HOST_SWITCHES, True)
+            return {**dict.fromkeys(KEPT_SWITCHES), **dict.fromkeys(_ON_FOR_NEW_HOSTS, True)}
     except ValueError:
         pass
-    kept = {key: _at(config, block, key) for key, block in NEW_HOST_SWITCHES.items()}
-    return {**kept, "reconnect_timeout": _at(config, "reconnect_timeout")}
+    kept = {key: _at(config, block, key) for key, block in KEPT_SWITCHES.items()}
+    return {**kept, **{name: _at(config, name) for name in ("reconnect_timeout", "retry_join")}}
 
 
 def compose(wanted: Mapping[str, Any], kept: Mapping[str, Any], unsupported: Collection[str], held_level: int) -> str:
     """Return the file's text. `wanted` is the role's variable `rostra_agent_config`."""
     config = wanted["settings"]
-    for key, block in NEW_HOST_SWITCHES.items():
+    for key, block in KEPT_SWITCHES.items():
         chosen = wanted["switches"].get(key)
         value = kept[key] if chosen is None else chosen
         if value is not None and key not in unsupported:
@@ -53,6 +64,9 @@ def compose(wanted: Mapping[str, Any], kept: Mapping[str, Any], unsupported: Col
     timeout = timeouts[0] if timeouts else NEW_SITE_RECONNECT_TIMEOUT
     if config["server"] and timeout:
         config = {**config, "reconnect_timeout": timeout}
+    if wanted.get("guessed_servers") and kept.get("retry_join"):  # a guess does not replace an address that works
+        known = [address for address in config["retry_join"] if address not in wanted["guessed_servers"]]
+        config = {**config, "retry_join": list(dict.fromkeys([*as_list(kept["retry_join"]), *known]))}
     if held_level:
         config = {**config, "max_feature_level": held_level}
     return json.dumps(merged(config, wanted["overrides"]), indent=4, sort_keys=True) + "\n"
@@ -68,6 +82,15 @@ def definition_ids(config: Mapping[str, Any]) -> dict[str, list[str]]:
         ]
         for kind in ("services", "checks")
     }
+
+
+def setting_names(config: Mapping[str, Any]) -> list[str]:
+    """Return the name of each setting. That of a setting in a block is `block.key`."""
+    return [
+        name
+        for key, value in config.items()
+        for name in ([f"{key}.{inner}" for inner in value] if isinstance(value, Mapping) else [key])
+    ]
 
 
 def listeners(config: Mapping[str, Any]) -> list[list[Any]]:

@@ -71,7 +71,7 @@ class Installation:
                 files.link(self.directory / "current", self.version.name)
         if wanted["consul_command"] and not self.has_foreign_consul_command():
             files.link(CONSUL_COMMAND, wanted["program"])
-        elif not self.has_foreign_consul_command():
+        elif wanted["consul_command"] is False and not self.has_foreign_consul_command():
             files.remove(CONSUL_COMMAND)
 
     def _lacks_envoy(self) -> bool:

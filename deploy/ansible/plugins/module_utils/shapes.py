@@ -40,15 +40,17 @@ def with_field(definition: Mapping[str, Any], name: str, value: Any) -> dict[str
 def names_in(value: Any, *, is_denied: bool) -> list[str]:
     """Return the services that a source or destination names. Raises ValueError.
 
-    A name may contain a comma. So `a,b` allows only the service of that name, but it also denies `a` and `b`.
+    A name may contain a comma. So `a,b` allows only the service of that name, but it denies `a` and `b`.
     """
     names = []
     for item in as_list(value):
         if item is None or isinstance(item, (list, dict)) or item == "":
             raise ValueError("must be a service's name, or a list of names")
-        names.append(str(item))
-        if is_denied:
-            names += filter(None, (part.strip() for part in str(item).split(",") if "," in str(item)))
+        parts = [part.strip() for part in str(item).split(",")] if is_denied else [str(item)]
+        if is_denied and item == value and any(re.search(r"[\s;|]", part) for part in parts):
+            listed = ", ".join(re.findall(r"[^\s;|,]+", item))
+            raise ValueError(f'"{item}" would deny none of its parts: write [{listed}], or ["{item}"] for one name')
+        names += filter(None, parts)
     if not names:
         raise ValueError("names no service")
     return list(dict.fromkeys(name.removeprefix("default/") for name in names))

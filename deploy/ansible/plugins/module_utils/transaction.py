@@ -7,11 +7,11 @@ both at once. An entry cannot carry an intention's `Meta`, so the owner's marks 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from .api import Api, Refused
-from .intentions import Json, Pair, Plan
+from .intentions import Json, Pair, Plan, source_name, source_of
 from .shapes import as_list, field, with_field
 
 if TYPE_CHECKING:
@@ -27,9 +27,18 @@ _ATTEMPTS_MAX = 5
 
 
 def write_together(
-    api: Api, plan: Plan, entries: EntryChanges, warn: Callable[[str], None], *, is_secondary: bool = False
+    api: Api,
+    plan: Plan,
+    entries: EntryChanges,
+    warn: Callable[[str], None],
+    *,
+    is_secondary: bool = False,
+    compared: Mapping[EntryKey, int] | None = None,
 ) -> None:
-    """Apply the plan and the changes of entries. Raises Refused."""
+    """Apply the plan and the changes of entries. Raises Refused.
+
+    `compared` has the ModifyIndex of each service-intentions entry from which those changes were computed.
+    """
     changed = plan.changed()
     if is_secondary and changed and EXPORTS in entries:
         # A secondary cannot write its exports together with intentions. Meanwhile it exports only what both sets do.
@@ -40,7 +49,7 @@ def write_together(
         return
     deciding = [pair for pair in changed if _rule(plan.before.get(pair)) != _rule(plan.after.get(pair))]
     needs_transaction = len(deciding) + len(entries) > 1
-    written = _commit(api, plan, entries, deciding if needs_transaction else [], warn)
+    written = _commit(api, plan, entries, deciding if needs_transaction else [], warn, compared)
     for pair in changed:
         wanted = plan.after.get(pair)
         lacks_marks = wanted is not None and wanted["Meta"] != plan.before.get(pair, {}).get("Meta", {})
@@ -56,7 +65,14 @@ def _fits_entry(pair: Pair) -> bool:
     return all(name.isprintable() and len(name) <= _NAME_CHARS_MAX for name in pair)
 
 
-def _commit(api: Api, plan: Plan, entries: EntryChanges, pairs: list[Pair], warn: Callable[[str], None]) -> set[str]:
+def _commit(
+    api: Api,
+    plan: Plan,
+    entries: EntryChanges,
+    pairs: list[Pair],
+    warn: Callable[[str], None],
+    compared: Mapping[EntryKey, int] | None = None,
+) -> set[str]:
     """Write the entries, and if possible the pairs, in one transaction. Return the destinations that it covers."""
     if not entries and not pairs:
         return set()
@@ -68,6 +84,9 @@ def _commit(api: Api, plan: Plan, entries: EntryChanges, pairs: list[Pair], warn
             if entries or error.status not in (400, 404, 500):
                 raise
             return set()  # the cluster is too old for entries
+        for key in ((INTENTIONS, name) for name in of_entries if compared is not None):
+            if stored.get(key, {}).get("ModifyIndex") != compared.get(key):  # it may have a new deny
+                raise Refused(409, f"another writer has just changed the intentions of {key[1]}: try again")
         destinations = of_entries | {pair.destination.lower() for pair in pairs}
         body = _body(plan, entries, destinations, stored)
         if _is_too_large(body) or not all(map(_fits_entry, pairs)):
@@ -95,7 +114,7 @@ def _body(plan: Plan, entries: EntryChanges, destinations: set[str], stored: dic
     changes = dict(entries)
     for destination in destinations:
         key = (INTENTIONS, destination)
-        changes[key] = _with_intentions(entries.get(key, stored.get(key)), destination, plan, is_new=key in entries)
+        changes[key] = _with_intentions(entries.get(key, stored.get(key)), destination, plan)
     return {
         "Write": [entry for entry in changes.values() if entry],
         "Delete": ["/".join(key) for key, entry in changes.items() if not entry and key in stored],
@@ -108,10 +127,10 @@ def _is_too_large(body: Json) -> bool:
     return has_long_entry or len(json.dumps(body)) > _BODY_CHARS_MAX
 
 
-def _with_intentions(entry: Json | None, destination: str, plan: Plan, *, is_new: bool) -> Json | None:
+def _with_intentions(entry: Json | None, destination: str, plan: Plan) -> Json | None:
     """Return a destination's entry with the plan's sources, or None if it has no source left."""
-    sources = {_source_name(source).lower(): source for source in as_list(field(entry or {}, "Sources"))}
-    for pair in plan.before if not is_new else ():
+    sources = {source_name(source).lower(): source for source in as_list(field(entry or {}, "Sources"))}
+    for pair in plan.before:
         if pair.destination.lower() == destination and pair not in plan.after:
             sources.pop(pair.source.lower(), None)
     for pair, wanted in plan.after.items():
@@ -119,16 +138,8 @@ def _with_intentions(entry: Json | None, destination: str, plan: Plan, *, is_new
             continue
         entry = entry or {"Kind": INTENTIONS, "Name": pair.destination}
         if wanted != plan.before.get(pair) or pair.source.lower() not in sources:
-            source = {"Name": pair.source, "Action": wanted["Action"], "Description": wanted["Description"]}
-            if pair.is_of_peer:
-                source["Peer"], source["Name"] = pair.source.removeprefix("peer:").split("/", 1)
-            sources[pair.source.lower()] = source
+            sources[pair.source.lower()] = source_of(pair, wanted["Action"], wanted["Description"])
     return with_field(entry, "Sources", list(sources.values())) if sources else None
-
-
-def _source_name(source: Json) -> str:
-    site = field(source, "Peer")
-    return f"peer:{site}/{field(source, 'Name')}" if site else str(field(source, "Name"))
 
 
 def _common_exports(old: Json | None, new: Json | None) -> Json | None:

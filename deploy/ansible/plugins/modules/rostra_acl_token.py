@@ -147,6 +147,8 @@ def main():
     node = given["node"]
     path = given["secret_file"]
     is_present = given["state"] == "present"
+    if not (accessor or description or node):  # it would select every token without a description
+        module.fail_json(msg="accessor_id, description and node are empty: name the token")
     new = accessor or description or f"of the agent of {node}"
 
     def is_meant(token):

@@ -9,7 +9,8 @@ short_description: Write the configuration entries of the mesh
 version_added: 0.2.0
 description:
   - Sets an owner's complete list of entries in one transaction. Their order does not matter.
-  - It runs C(rostra config apply), so Rostra has to be installed on the host.
+  - The task keeps a deny that another writer has made, applies the rest, and then fails with its name.
+  - It runs C(rostra config diff), so Rostra has to be installed on the host.
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -44,7 +45,9 @@ EXAMPLES = r"""
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.rostra.rostra.plugins.module_utils.api import ARGUMENTS, asking
-from ansible_collections.rostra.rostra.plugins.module_utils.entries import run_config
+from ansible_collections.rostra.rostra.plugins.module_utils.entries import compare_entries
+from ansible_collections.rostra.rostra.plugins.module_utils.intentions import Plan
+from ansible_collections.rostra.rostra.plugins.module_utils.transaction import write_together
 
 
 def main():
@@ -56,12 +59,16 @@ def main():
         },
         supports_check_mode=True,
     )
-    command = "diff" if module.check_mode else "apply"
+    if not module.params["owner"]:
+        module.fail_json(msg="owner is empty: give a name")
     with asking(module, "configuration entries") as api:
-        diff, warnings = run_config(module, api, command, module.params["owner"], module.params["entries"])
-    for warning in warnings:
-        module.warn(warning)
-    module.exit_json(changed=bool(diff), diff={"prepared": diff})
+        found = compare_entries(module, api, module.params["owner"], module.params["entries"])
+        for warning in found.warnings:
+            module.warn(warning)
+        if not module.check_mode:
+            write_together(api, Plan({}, {}), found.changes, module.warn, compared=found.indexes)
+    failure = {"failed": True, "msg": "; ".join(found.kept)} if found.kept else {}
+    module.exit_json(changed=bool(found.diff), diff={"prepared": found.diff}, **failure)
 
 
 if __name__ == "__main__":

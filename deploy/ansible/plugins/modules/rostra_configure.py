@@ -74,7 +74,7 @@ from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import (
-    NEW_HOST_SWITCHES,
+    KEPT_SWITCHES,
     compose,
     kept_settings,
 )
@@ -102,7 +102,7 @@ def level_to_hold(module: AnsibleModule) -> int:
     if not level.isdigit() or int(level) > wanted:
         module.fail_json(
             msg=f"this version has feature level {level}, and cannot apply rostra_max_feature_level:"
-            " correct or remove that variable"
+            " correct that variable, or set it to 0"
         )
     return 0
 
@@ -110,7 +110,7 @@ def level_to_hold(module: AnsibleModule) -> int:
 def unsupported_switches(module: AnsibleModule) -> list[str]:
     file = Path(module.tmpdir, "switch.json")  # a version that cannot start would break a pipe, and hide its own error
     unsupported = []
-    for key, block in NEW_HOST_SWITCHES.items():
+    for key, block in KEPT_SWITCHES.items():
         file.write_text(json.dumps({block: {key: True}}))
         if block in run(module, module.params["installation"]["program"], "validate", str(file))[1]:
             unsupported.append(key)

@@ -17,6 +17,7 @@ options:
     description:
       - The variables without their prefix, as JSON text, so that no log shows their secrets.
       - The objects of a variable that it lacks stay as they are.
+      - C(undefined) has an error message for each variable that must delete nothing.
     type: str
     required: true
 extends_documentation_fragment:
@@ -38,6 +39,14 @@ deleted:
   description: The number of deleted objects for each variable.
   returned: success
   type: dict
+kept:
+  description: A message for each deny of another writer that contradicts the inventory, and stays.
+  returned: success
+  type: list
+undefined:
+  description: The message of each undefined variable that has objects.
+  returned: failure because of such a variable
+  type: list
 """
 
 import json
@@ -52,15 +61,31 @@ from ansible_collections.rostra.rostra.plugins.module_utils.api import (
     differing,
 )
 from ansible_collections.rostra.rostra.plugins.module_utils.changes import changes, redacted, redacted_diff
-from ansible_collections.rostra.rostra.plugins.module_utils.entries import EntryChanges, changes_in, run_config
-from ansible_collections.rostra.rostra.plugins.module_utils.intentions import Plan, expanded, plan_intentions
+from ansible_collections.rostra.rostra.plugins.module_utils.entries import (
+    EntryChanges,
+    EntryKey,
+    compare_entries,
+    key_of,
+)
+from ansible_collections.rostra.rostra.plugins.module_utils.intentions import (
+    Pair,
+    Plan,
+    expanded,
+    plan_intentions,
+    source_name,
+)
 from ansible_collections.rostra.rostra.plugins.module_utils.keys import plan_keys
 from ansible_collections.rostra.rostra.plugins.module_utils.policies import plan_policies
-from ansible_collections.rostra.rostra.plugins.module_utils.transaction import write_together
+from ansible_collections.rostra.rostra.plugins.module_utils.shapes import as_list, field
+from ansible_collections.rostra.rostra.plugins.module_utils.transaction import INTENTIONS, write_together
+
+
+class Undefined(Exception):
+    """Undefined variables have objects. The arguments are their messages."""
 
 
 class Change:
-    """The difference between the inventory and the cluster. The methods raise Refused."""
+    """The difference between the inventory and the cluster. Raises Refused or Undefined."""
 
     def __init__(self, module: AnsibleModule, api: Api, content: dict[str, Any]) -> None:
         self._module = module
@@ -70,17 +95,23 @@ class Change:
         self._vault_values = content.get("vault_values")
         self.diffs: list[dict[str, Any]] = []
         self.deleted: dict[str, int] = {}
+        self.kept: list[str] = []
+        self._compared: dict[EntryKey, int] = {}
         self._policies = self._compare_singly("policies", plan_policies)
         self._entries = self._compare_entries("config_entries", self._owner)
         self._entries.update(self._compare_entries("exports", f"{self._owner}.peers"))
         self.intentions = self._compare_intentions()
         self._keys = self._compare_singly("kv", plan_keys)
+        if errors := [error for name, error in content.get("undefined", {}).items() if self.deleted[name]]:
+            raise Undefined(*errors)
 
     def write(self) -> None:
         for write, name, wanted in self._policies:
             write(name, wanted)
         is_secondary = self._content.get("is_secondary", False)
-        write_together(self._api, self.intentions, self._entries, self._warn, is_secondary=is_secondary)
+        write_together(
+            self._api, self.intentions, self._entries, self._warn, is_secondary=is_secondary, compared=self._compared
+        )
         for write, name, wanted in self._keys:
             write(name, wanted)
 
@@ -98,14 +129,16 @@ class Change:
     def _compare_entries(self, variable: str, owner: str) -> EntryChanges:
         if variable not in self._content:
             return {}
-        diff, warnings = run_config(self._module, self._api, "diff", owner, self._content[variable])
-        for warning in warnings:
+        found = compare_entries(self._module, self._api, owner, self._content[variable])
+        for warning in found.warnings:
             self._warn(warning)
-        if diff:
-            self.diffs.append({"prepared": redacted_diff(diff, self._vault_values)})
-        found = changes_in(diff, owner, self._content[variable])
-        self.deleted[variable] = list(found.values()).count(None)
-        return found
+        if found.diff:
+            self.diffs.append({"prepared": redacted_diff(found.diff, self._vault_values)})
+        self.kept += found.kept
+        self._compared = self._compared if variable == "exports" else found.indexes
+        is_emptied = not self._content[variable]  # an entry then stays only for the denies of other writers
+        self.deleted[variable] = sum(is_emptied or entry is None for entry in found.changes.values())
+        return found.changes
 
     def _compare_intentions(self) -> Plan:
         content = self._content
@@ -115,16 +148,25 @@ class Change:
             self._api.ask("GET", ["connect", "intentions"]),
             expanded(content.get("intentions", []) + content.get("peer_intentions", [])),
             self._warn,
-            owner=self._owner if "intentions" in content else None,
+            owner=self._owner,
+            prune_own="intentions" in content,
             prune_peers="peer_intentions" in content,
             # An intention that has moved into an entry still has the owner's mark.
             keep_destinations=content.get("destinations_of_entries", ()),
+            is_of_entry=self._is_of_entry,
         )
+        self.kept += plan.kept
         self._show(*plan.named(), is_masked=False)
         gone = plan.before.keys() - plan.after.keys()
         self.deleted["peer_intentions"] = sum(pair.is_of_peer for pair in gone)
         self.deleted["intentions"] = len(gone) - self.deleted["peer_intentions"]
         return plan
+
+    def _is_of_entry(self, deny: Pair) -> bool:
+        """Return whether a deny is in one of the inventory's entries, or ends with the change of such an entry."""
+        key = (INTENTIONS, deny.destination.lower())
+        listed = next((entry for entry in self._content.get("config_entries", ()) if key_of(entry) == key), None)
+        return _has_deny(listed, deny) or (key in self._entries and not _has_deny(self._entries[key], deny))
 
     def _show(self, before: dict[str, Any], after: dict[str, Any], *, is_masked: bool) -> None:
         names = differing(before, after)
@@ -134,6 +176,11 @@ class Change:
             self.diffs.append({"prepared": redacted(lines, self._vault_values)})
         elif names:
             self.diffs.append({"before": old, "after": new})
+
+
+def _has_deny(entry: dict[str, Any] | None, pair: Pair) -> bool:
+    sources = as_list(field(entry or {}, "Sources"))
+    return any(source_name(one) == pair.source and field(one, "Action") != "allow" for one in sources)
 
 
 def main() -> None:
@@ -146,12 +193,15 @@ def main() -> None:
             change = Change(module, api, content)
             if not module.check_mode:
                 change.write()
+        except Undefined as error:
+            module.fail_json(msg="; ".join(error.args), undefined=list(error.args))
         except Refused as error:
             raise Refused(error.status, redacted(str(error), vault_values)) from None
     module.exit_json(
         changed=bool(change.diffs),
         diff=change.diffs,
         intentions=[redacted(str(pair), vault_values) for pair in change.intentions.changed()],
+        kept=[redacted(message, vault_values) for message in dict.fromkeys(change.kept)],
         deleted={f"rostra_{variable}": count for variable, count in change.deleted.items() if count},
     )
 

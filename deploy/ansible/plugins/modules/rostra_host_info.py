@@ -70,7 +70,12 @@ from pathlib import Path
 from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import definition_ids, kept_settings, listeners
+from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import (
+    definition_ids,
+    kept_settings,
+    listeners,
+    setting_names,
+)
 from ansible_collections.rostra.rostra.plugins.module_utils.host_files import HostFiles, link_target
 from ansible_collections.rostra.rostra.plugins.module_utils.installation import Installation
 
@@ -221,10 +226,10 @@ def configured(config_dir: Path) -> dict[str, Any]:
         config = dict(json.loads(read(config_dir / "rostra.json")))
     except (ValueError, TypeError):
         return {}
-    names = ("datacenter", "data_dir", "bind_addr", "retry_join", "max_feature_level", "server")
+    names = ("datacenter", "data_dir", "bind_addr", "retry_join", "server")
     found = {name: config[name] for name in names if name in config}
     found["has_data"] = os.path.exists(f"{config.get('data_dir')}/node-id")
-    return {**found, **definition_ids(config), "listeners": listeners(config)}
+    return {**found, **definition_ids(config), "settings": setting_names(config), "listeners": listeners(config)}
 
 
 def owner_of(path: Path) -> str:
@@ -320,6 +325,7 @@ def state(module: AnsibleModule) -> dict[str, Any]:
         "is_noexec": bool(os.statvfs(nearest_existing(installation.version)).f_flag & os.ST_NOEXEC),
         "is_new": not (data_dir / "node-id").exists(),
         "has_foreign_consul_command": installation.has_foreign_consul_command(),
+        "has_envoy": (installation.directory / "current/complete-envoy").exists(),
         "has_package": os.path.exists("/usr/lib/systemd/system/rostra.service"),
         "has_own_unit": (UNITS / "rostra.service").exists(),
         "has_rules": (UNITS / "rostra-firewall.service").exists(),

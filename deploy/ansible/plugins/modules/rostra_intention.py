@@ -10,7 +10,9 @@ version_added: 0.2.0
 description:
   - Intentions decide which services may connect. A deny also closes open connections.
   - A caller whose result is the same before and after the task never sees another result during it.
-  - A warning names each deny or L7 intention that is replaced, deleted, or overridden by a new allow.
+  - The task keeps a deny or L7 intention that another writer has made, applies the rest, and then fails with its name.
+    That includes a deny with one wildcard that a new allow would outrank.
+  - Without O(owner), O(state=absent) deletes the intention whoever wrote it.
 author:
   - The authors of Rostra (@rostra)
 options:
@@ -68,7 +70,7 @@ options:
       - A deny or L7 intention that someone else has made of the owner's intention is not deleted.
     type: str
   prune_peers:
-    description: Delete all other intentions whose source is at another site. They have no owner.
+    description: Delete all other intentions whose source is at another site, except the denies of other writers.
     type: bool
     default: false
     version_added: 0.3.0
@@ -150,7 +152,7 @@ def main():
     )
     given = module.params
     try:
-        wanted = expanded(given["intentions"] or ([given] if given["source"] else []))
+        wanted = expanded([given] if given["intentions"] is None else given["intentions"])
     except ValueError as error:
         module.fail_json(msg=str(error))
     with asking(module, f"intention {next(iter(wanted))}" if len(wanted) == 1 else "intentions") as api:
@@ -158,7 +160,7 @@ def main():
         plan = plan_intentions(api.ask("GET", ["connect", "intentions"]), wanted, module.warn, **ownership)
         if not module.check_mode:
             write_together(api, plan, {}, module.warn)
-    finish(module, *plan.named())
+    finish(module, *plan.named(), {"failed": True, "msg": "; ".join(plan.kept)} if plan.kept else None)
 
 
 if __name__ == "__main__":

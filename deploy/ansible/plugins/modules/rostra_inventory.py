@@ -16,7 +16,16 @@ options:
     description: The part of the model to compute. Later steps read the results that the role has registered.
     type: str
     required: true
-    choices: [read_host, check_inventory, check_run, check_host, read_content, place_key, summarize]
+    choices:
+      - read_host
+      - check_inventory
+      - check_destroy
+      - check_run
+      - check_host
+      - check_losses
+      - read_content
+      - place_key
+      - summarize
   scope:
     description: For V(check_inventory), the problems that stop the run.
     type: str

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from ..module_utils.api import text_of
-from ..module_utils.intentions import expanded
+from ..module_utils.intentions import Pair, expanded, marked_description, source_name, source_of
 from ..module_utils.shapes import as_list, field, key_name, names_in, with_field
-from .variables import DEFAULTS, PREFIX, Invalid, Variables, together
+from .variables import DEFAULTS, PREFIX, Invalid, Variables, together, undefined_error
 
 INTENTIONS = "service-intentions"
 #: The primary's servers write these for all sites.
@@ -24,7 +24,7 @@ Json = dict[str, Any]
 def read(variables: Variables, name: str) -> Any:
     """Return a cluster-wide variable, named without its prefix, in the form that modules take. Raises Invalid."""
     value = variables.converted(PREFIX + name)
-    if value is None:
+    if value is None or (name == "peer_intentions" and not value and not variables.is_emptied(PREFIX + name)):
         return DEFAULTS[PREFIX + name]
     try:
         return _NORMALIZERS.get(name, lambda same: same)(value)
@@ -41,8 +41,21 @@ def wanted_objects(variables: Variables, *, is_secondary: bool) -> Json:
         for service, peers in sorted(wanted["exports"].items())
     ]
     wanted["exports"] = [{"Kind": "exported-services", "Name": "default", "Services": services}] if services else []
+    if not is_secondary:
+        of_peers = expanded(wanted.get("peer_intentions", []))
+        wanted["config_entries"] = [_with_peers(entry, of_peers, wanted["owner"]) for entry in wanted["config_entries"]]
+    undefined = {
+        name: undefined_error(PREFIX + name, "delete its objects")
+        for name in PRUNED
+        if name in wanted and not variables.converted(PREFIX + name) and not variables.is_emptied(PREFIX + name)
+    }
     destinations = destinations_of(read(variables, "config_entries"))
-    return {**wanted, "destinations_of_entries": destinations, "is_secondary": is_secondary}
+    return {**wanted, "undefined": undefined, "destinations_of_entries": destinations, "is_secondary": is_secondary}
+
+
+def only_undefined(wanted: Json) -> Json:
+    """Reduce a result of `wanted_objects` to the part that shows whether an undefined variable has objects."""
+    return {name: wanted[name] for name in ("owner", "undefined", "destinations_of_entries", *wanted["undefined"])}
 
 
 def destinations_of(entries: list[Json]) -> list[str]:
@@ -70,15 +83,8 @@ def remarks(values: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each name that is evidently a list."""
     for variable in ("intentions", "peer_intentions"):
         for one in values.get(variable) or ():
-            is_deny = one["action"] == "deny"
-            for name in (one["source"], one["destination"]):
-                parts = re.findall(r"[^\s;|]+", name)
-                said = f'{PREFIX}{variable}: "{name}" is one name'
-                if "," in name:
-                    effect = "The play also denies each part" if is_deny else "It allows none of its parts"
-                    yield f"{said}. {effect}. Write a list: [{name}]"
-                elif is_deny and len(parts) > 1:
-                    yield f"{said}. It denies none of its parts. For several, write a list: [{', '.join(parts)}]"
+            for name in (name for name in (one["source"], one["destination"]) if "," in name):
+                yield f'{PREFIX}{variable}: "{name}" is one name. It allows none of its parts. Write a list: [{name}]'
     for prefix in (prefix for prefix in values.get("history_prefixes", ()) if "," in prefix):
         yield f'rostra_history_prefixes: "{prefix}" is one prefix. For several, write a list: [{prefix}]'
 
@@ -116,7 +122,7 @@ def _identity(name: str, item: Any) -> str:
 def _intentions(items: list[Json]) -> list[Json]:
     wanted = expanded({"action": "allow", "description": "", "state": "present", **item} for item in items)
     for pair in wanted:
-        for name in (pair.source.rpartition("/")[2] if pair.is_of_peer else pair.source, pair.destination):
+        for name in (pair.service, pair.destination):
             if "*" in name and name != "*" and wanted[pair]["state"] == "present":
                 raise ValueError(f"{pair} has a wildcard within a name: write * alone, or list the services")
     return [{**pair._asdict(), **about} for pair, about in wanted.items()]
@@ -134,12 +140,25 @@ def _with_single_names(entry: Json) -> Json:
     sources = []
     for source in as_list(field(entry, "Sources")):
         name = field(source, "Name") if isinstance(source, dict) else None
-        if isinstance(name, list) or "," in str(name) or str(name).startswith("["):
+        if isinstance(name, list) or re.search(r"[,;|\s]|^\[", str(name)):
             names = names_in(name, is_denied=field(source, "Action") == "deny")
             sources += [with_field(source, "Name", one) for one in names]
         else:
             sources.append(source)
     return with_field(entry, "Sources", sources)
+
+
+def _with_peers(entry: Json, intentions: Mapping[Pair, Json], owner: str) -> Json:
+    """Return an entry with the intentions of peers for its destination, so that they count as its owner's."""
+    if field(entry, "Kind") != INTENTIONS:
+        return entry
+    added = {
+        pair.source: source_of(pair, one["action"], marked_description(pair, one, owner))
+        for pair, one in intentions.items()
+        if pair.destination.lower() == str(field(entry, "Name")).lower() and one["state"] == "present"
+    }
+    others = [one for one in field(entry, "Sources") if not isinstance(one, dict) or source_name(one) not in added]
+    return with_field(entry, "Sources", [*others, *added.values()])
 
 
 def _keys(values: Json) -> Json:
@@ -163,7 +182,7 @@ def _keys(values: Json) -> Json:
 def _exports(exports: Json) -> dict[str, list[str]]:
     found = {service: as_list(peers) for service, peers in exports.items()}
     for service, peers in found.items():
-        if any(isinstance(peer, (list, dict)) for peer in peers):
+        if exports[service] in (None, "") or any(peer is None or isinstance(peer, (list, dict)) for peer in peers):
             raise ValueError(f"{service} must have a list of peers' names")
     return {service: [str(peer) for peer in peers] for service, peers in found.items() if peers}
 

@@ -13,8 +13,6 @@ from .variables import PREFIX, Invalid
 
 Json = dict[str, Any]
 NAMED_HOSTS_MAX = 5
-#: If one of these is undefined, the play removes something from the host.
-HOST_OBJECTS = ("services", "checks", "mesh_gateway", "https_port", "firewall", "max_feature_level")
 
 
 def some_of(hosts: Iterable[str]) -> str:
@@ -62,19 +60,14 @@ class Fleet:
             self.problems.add(host, *problems)
             self.warnings.add(host, *(text for text in model["invalid"].values() if text not in problems))
             self.warnings.add(host, *map(spelling.warning, model["unknown"]))
-            for name in (
-                name for name in ("services", "checks") if model.get(name) and name in model.get("config", ())
-            ):
-                self.warnings.add(host, f"rostra_{name} has no effect, because rostra_config replaces it: use only one")
         sites = list(dict.fromkeys(model.get("site", "") for model in self._models.values()))
-        fleet = {"sites": sites, "writers": self._writers(), "suspects": {}, "suspected_content": []}
+        fleet = {"sites": sites, "writers": self._writers(), "undefined_content": []}
         if is_installing:
             self._check_conflicts()
             self._check_addresses(sites)
-            fleet["suspects"] = {host: found for host in self._models if (found := self._suspects(host, HOST_OBJECTS))}
         if self._scope == "content":
             self._check_content(fleet["writers"])
-            fleet["suspected_content"] = self._suspected_content(fleet["writers"])
+            fleet["undefined_content"] = [] if self.problems.lines() else self._undefined_content(fleet["writers"])
         hosts = self._inventory.hosts if is_installing else self._inventory.servers
         names = {host: name for host in hosts if (name := self._of(host, "node_name"))}
         outside = [host for host in self._inventory.servers if host not in self._models and is_installing]
@@ -116,7 +109,7 @@ class Fleet:
                 if self._of(host, "site") in walled:
                     self.problems.add(host, f"rostra_firewall needs this host's address, but {error}. {remedy}")
                 elif node.is_server and self._of(host, "site") in sites:
-                    self.warnings.add(host, f"other nodes get this server's ansible_host, because {error}. {remedy}")
+                    self.warnings.add(host, f"new nodes get this server's ansible_host, because {error}. {remedy}")
 
     def _addresses(self, hosts: Iterable[str]) -> dict[str, str]:
         """Return the addresses of each site's nodes. One string costs Ansible less than a long list."""
@@ -126,26 +119,14 @@ class Fleet:
                 sites[self._of(host, "site") or ""].append(address)
         return {site: " ".join(dict.fromkeys(addresses)) for site, addresses in sites.items()}
 
-    def _suspects(self, host: str, names: Iterable[str]) -> dict[str, str]:
-        """Return {undefined variable: its misspelling}, among the variables with these names."""
-        suspects = {}
-        for unknown in self._models[host]["unknown"]:
-            name = spelling.nearest(unknown).removeprefix(PREFIX)
-            is_unset = name in names and not self._models[host].get(name)
-            if is_unset and PREFIX + name not in self._inventory.node(host).variables.raw:
-                suspects[name] = unknown
-        return suspects
-
-    def _suspected_content(self, writers: Mapping[str, str]) -> list[Json]:
-        """Return a query for each site at which a misspelling may delete objects."""
+    def _undefined_content(self, writers: Mapping[str, str]) -> list[Json]:
+        """Return a query for each site with undefined cluster-wide variables, to find out whether they have objects."""
         queries = []
         for site, host in writers.items():
-            names = set(content.PRUNED) - set(content.OF_ALL_SITES if self._of(host, "is_follower") else ())
-            if suspects := self._suspects(host, names):
-                emptied = {name: {} if name in ("kv", "policies") else [] for name in suspects}
-                destinations = content.destinations_of(self._of(host, "config_entries") or [])
-                emptied.update(owner=self._of(host, "owner"), destinations_of_entries=destinations)
-                queries.append({"site": site, "host": host, "suspects": suspects, "content": emptied})
+            is_secondary = bool(self._of(host, "is_follower"))
+            wanted = content.wanted_objects(self._inventory.node(host).variables, is_secondary=is_secondary)
+            if wanted["undefined"]:
+                queries.append({"site": site, "host": host, "content": content.only_undefined(wanted)})
         return queries
 
     def _check_content(self, writers: Mapping[str, str]) -> None:
@@ -198,7 +179,10 @@ class Fleet:
         ignored = content.ignored_items(name, value, applied)
         text = f"{PREFIX}{name} is cluster-wide, so the play uses the value of {writer.host}, and would ignore"
         remedy = "Set the variable once, in the group all" if name in content.OF_ALL_SITES else "Set it once per site"
+        is_usual_writer = writer.known("site_servers", [])[:1] == [node.host]
         if any(content.holds_deny(name, item) for item in ignored):
             self.problems.add(node.host, f"{text} a deny of this host. {remedy}")
+        elif ignored and name in content.PRUNED and is_usual_writer:
+            self.problems.add(node.host, f"{text} that of this host, whose objects it would delete. {remedy}")
         elif ignored:
             self.warnings.add(node.host, f"{text} that of this host. {remedy}")

@@ -11,13 +11,14 @@ import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property
+from pathlib import PurePath
 from typing import Any
 
 from ..module_utils.agent_config import listeners, merged
 from ..module_utils.shapes import as_list, field, names_in
 from . import content
-from .variables import COLLECTION, DEFAULTS, OF_OTHER_ROLES, PREFIX, SPECS, Invalid, Variables, convert
+from .variables import COLLECTION, DEFAULTS, EMPTY, OF_OTHER_ROLES, PREFIX, SPECS, Invalid, Variables, convert
 
 Json = dict[str, Any]
 LIVE_TOKEN_FILE = "/run/rostra-consul-token"  # noqa: S105
@@ -47,22 +48,25 @@ _DERIVED_DEFAULTS: dict[str, Callable[[Node], Any]] = {
 
 
 class Inventory:
-    """The nodes as every host sees them: `variables_of` lacks the variables of the play and of its roles."""
+    """All nodes, as one host's task sees them.
+
+    `variables_of` returns the variables that a host's own task would have. `listed_variables_of` lacks those of the
+    play and of its roles, as `hostvars` does. Only these may assign a host to a site, because all plays must agree.
+    """
 
     def __init__(
-        self, groups: Mapping[str, Sequence[str]], variables_of: Callable[[str], Variables], here: str
+        self,
+        groups: Mapping[str, Sequence[str]],
+        variables_of: Callable[[str], Variables],
+        here: str,
+        listed_variables_of: Callable[[str], Variables] | None = None,
     ) -> None:
         self.servers = [str(host) for host in groups.get("rostra_servers", ())]
         self.agents = groups.get("rostra_agents", ())
         #: The controller's working directory, from which relative paths start.
         self.here = here
-        self._variables_of = variables_of
-        self._nodes: dict[str, Node] = {}
-
-    def node(self, host: str) -> Node:
-        if host not in self._nodes:
-            self._nodes[host] = Node(host, self._variables_of(host), self)
-        return self._nodes[host]
+        self.node = cache(lambda host: Node(host, variables_of(host), self))
+        self.listed = cache(lambda host: Node(host, (listed_variables_of or variables_of)(host), self))
 
     @cached_property
     def hosts(self) -> list[str]:
@@ -72,7 +76,7 @@ class Inventory:
     def servers_by_site(self) -> dict[str, list[str]]:
         sites: dict[str, list[str]] = {}
         for host in self.servers:
-            sites.setdefault(self.node(host).known("datacenter", DEFAULTS["rostra_datacenter"]), []).append(host)
+            sites.setdefault(self.listed(host).known("datacenter", DEFAULTS["rostra_datacenter"]), []).append(host)
         return sites
 
 
@@ -142,6 +146,12 @@ class Node:
     @cached_property
     def here(self) -> str:
         return self.inventory.here
+
+    @cached_property
+    def undefined(self) -> list[str]:
+        """The host's own variables that are empty without saying so. They must remove nothing."""
+        names = [name for full in EMPTY if (name := full.removeprefix(PREFIX)) not in content.CLUSTER_WIDE]
+        return [name for name in names if not self.known(name, True) and not self.variables.is_emptied(PREFIX + name)]
 
     @cached_property
     def dns_state(self) -> str:
@@ -260,6 +270,10 @@ class Node:
             timer,
         ]
 
+    @cached_property
+    def has_backups_among_traces(self) -> bool:
+        return any(PurePath(self.backup_dir).is_relative_to(path) for path in self.traces)
+
     # The agent's configuration.
 
     @property
@@ -324,8 +338,10 @@ class Node:
             "checks": self.checks,
             **{name: value for name, value in optional.items() if value},
         }
+        servers = map(self.inventory.node, self.site_servers)
         return {
             "settings": settings,
+            "guessed_servers": [one.reachable_address for one in servers if not one.known("bind_address", "")],
             "switches": {"mesh": self.offline_mesh, "http": self.offline_http},
             "key_prefixes": self.offline_key_prefixes,
             "overrides": self.config,

@@ -40,7 +40,7 @@ def _one_site(node: Node) -> Iterator[str]:
     inventory = node.inventory
     if node.has_sites or (not node.is_server and node.host not in inventory.agents):
         return
-    own = inventory.node(node.host).datacenter
+    own = inventory.listed(node.host).datacenter
     names = list(dict.fromkeys([*inventory.servers_by_site, own]))
     if len(names) > 1:
         yield f"the hosts belong to several datacenters ({', '.join(names)}): list them in rostra_datacenters"
@@ -50,7 +50,7 @@ def _several_sites(node: Node) -> Iterator[str]:
     if not node.has_sites:
         return
     sites = node.datacenters
-    own = node.inventory.node(node.host)
+    own = node.inventory.listed(node.host)
     if "rostra_datacenter" not in own.variables.raw or own.datacenter != node.datacenter or own.datacenter not in sites:
         yield f"rostra_datacenter must be set in the inventory, to one of {', '.join(sites)}"
     elif node.operator_host and node.site_servers and node.operator_host not in node.site_servers:
@@ -78,9 +78,9 @@ def _same_in_all_sites(node: Node) -> Iterator[str]:
     inventory = node.inventory
     if not node.has_sites or not inventory.servers:
         return
-    first = inventory.node(inventory.servers[0])
+    first = inventory.listed(inventory.servers[0])
     for name in ("datacenters", "primary_datacenter", "outbound_only_datacenters", "data_dir", "token_file"):
-        if getattr(inventory.node(node.host), name) != getattr(first, name):
+        if getattr(inventory.listed(node.host), name) != getattr(first, name):
             yield f"rostra_{name} differs from that of {first.host}: set it once, for all sites"
 
 
@@ -133,6 +133,10 @@ def _directories(node: Node) -> Iterator[str]:
 
 
 def _others(node: Node) -> Iterator[str]:
+    for name in (
+        name for name in ("services", "checks") if node.known(name, None) and name in node.known("config", ())
+    ):
+        yield f"rostra_config would replace rostra_{name}: move its {name} into rostra_{name}"
     if not 0 <= node.known("batch_percent", 0) <= 100:
         yield "rostra_batch_percent must be between 0 and 100"
     try:

@@ -29,28 +29,20 @@ class Run:
             if "host" in state.get("rostra_looked", {})
         }
 
-    def problems(self, members: Sequence[str], previews: Sequence[Json], rules: Sequence[Json]) -> list[str]:
+    def problems(self, previews: Sequence[Json], rules: Sequence[Json]) -> list[str]:
         """Return why no host may be changed.
 
-        `members` are the servers that belong to a cluster. `previews` are the results for the fleet's
-        `suspected_content`, and `rules` those of reading the firewall rules of the servers outside the run.
+        `previews` are the results for the fleet's `undefined_content`, and `rules` those of reading the firewall rules
+        of the servers outside the run. A cluster that does not respond stops nothing: the write checks again.
         """
         report = Report()
         file_problem = cache(preflight.file_problem)
         for name, (model, host) in self._inspected.items():
             report.add(name, *(file_problem(*needed) for needed in preflight.missing_files(model, host)))
-            for variable, misspelling in self._fleet["suspects"].get(name, {}).items():
-                if preflight.lost_objects(model, host, variable):
-                    report.add(name, _misspelt(variable, misspelling, "would remove what it has set up on this host"))
+            report.add(name, *preflight.losses(model, host))
             report.add(name, _shut_out(model, host, rules))
         for preview in previews:
-            query = preview["item"]
-            servers = self._inventory.servers_by_site[query["site"]] if query["site"] else self._inventory.servers
-            for variable, misspelling in query["suspects"].items():
-                if count := preview.get("deleted", {}).get(f"rostra_{variable}"):
-                    report.add(query["host"], _misspelt(variable, misspelling, f"would delete its objects ({count})"))
-                elif "deleted" not in preview and set(servers) & set(members):  # the cluster does not respond
-                    report.add(query["host"], _misspelt(variable, misspelling, "may delete its objects"))
+            report.add(preview["item"]["host"], *preview.get("undefined", ()))
         return report.lines()
 
     def summary(self, members: Sequence[str], hosts_of_run: Sequence[str]) -> list[str]:
@@ -110,13 +102,6 @@ class Run:
                 outdated[f"their list of servers may lack {some_of(new_servers[site])}"].append(name)
         for reason, hosts in outdated.items():
             yield f"These hosts are out of date, because {reason}. Run this play with --limit {','.join(hosts)}"
-
-
-def _misspelt(variable: str, misspelling: str, effect: str) -> str:
-    return (
-        f"{misspelling} looks like rostra_{variable}, which is undefined, so the play {effect}."
-        f" Correct the name. If you want that, define rostra_{variable} as empty"
-    )
 
 
 def _shut_out(model: Json, host: Json, rules: Sequence[Json]) -> str:

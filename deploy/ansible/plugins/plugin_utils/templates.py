@@ -7,8 +7,12 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 _EXPRESSION = re.compile(r"(?s)\{\{.*\}\}|\{%.*%\}")
+#: These hold other variables, and are too large to search.
+_SCOPES = frozenset({"vars", "hostvars", "groups"})
 #: These can read an encrypted file.
 _READERS = frozenset({"lookup", "query", "q", "unvault"})
+#: With these, a template can give an empty value for a variable or file that does not exist.
+_LENIENT = frozenset({"lookup", "query", "q", "fileglob", "default", "d", "defined", "undefined", "get"})
 
 
 def parts(value: Any) -> Iterator[Any]:
@@ -24,6 +28,16 @@ def names_used_by(value: Any) -> set[str]:
     """Return the words in a value's templates, which include the names of all variables that they use."""
     expressions = (found[0] for part in parts(value) if isinstance(part, str) and (found := _EXPRESSION.search(part)))
     return {name for expression in expressions for name in re.findall(r"\w+", expression)}
+
+
+def may_hide_absence(value: Any, variables: Mapping[str, Any]) -> bool:
+    """Return whether a value's templates, or those of the variables that they use, tolerate missing input."""
+    seen: set[str] = set()
+    names = names_used_by(value)
+    while names:
+        seen |= names
+        names = names_used_by([variables[name] for name in names - _SCOPES if name in variables]) - seen
+    return bool(seen & _LENIENT)
 
 
 class VaultValues:
@@ -47,7 +61,7 @@ class VaultValues:
     def _depends_on_vault(self, raw: Any, seen: set[str]) -> bool:
         if any(map(self._is_encrypted, parts(raw))):
             return True
-        names = names_used_by(raw) - seen - {"vars", "hostvars", "groups"}
+        names = names_used_by(raw) - seen - _SCOPES
         seen |= names
         used = (self._raw[name] for name in names if name in self._raw)
         return bool(names & _READERS) or any(self._depends_on_vault(value, seen) for value in used)

@@ -11,6 +11,7 @@ from ansible.module_utils.common.validation import check_type_bool, check_type_d
 from ansible.module_utils.common.yaml import yaml_load
 
 from ..module_utils.shapes import as_list
+from .templates import may_hide_absence
 
 PREFIX = "rostra_"
 COLLECTION = Path(__file__).resolve().parents[2]
@@ -24,6 +25,15 @@ def _options(role: str) -> dict[str, Any]:
 #: The specification and the default of each variable of the role `rostra`.
 SPECS = {**_options("rostra"), "rostra_monitoring": {"type": "bool"}}
 DEFAULTS = {**yaml_load((COLLECTION / "roles/rostra/defaults/main.yml").read_text()), "rostra_monitoring": False}
+#: The variables whose empty value removes something. The role's defaults leave them unset, so that a play can tell
+#: an undefined one from an empty one. If there is nothing to remove, both have the same effect.
+EMPTY = {
+    **{PREFIX + name: [] for name in ("intentions", "config_entries", "services", "checks", "offline_key_prefixes")},
+    **{PREFIX + name: {} for name in ("policies", "kv", "exports", "config")},
+    **{PREFIX + name: False for name in ("mesh_gateway", "firewall", "envoy")},
+    **{PREFIX + name: 0 for name in ("https_port", "max_feature_level")},
+}
+DEFAULTS.update(EMPTY)
 #: The variables of the roles that also work without the role `rostra`. These read them unconverted.
 OF_OTHER_ROLES = {
     name: spec
@@ -67,6 +77,13 @@ class Variables:
         is_comparable = isinstance(value, (str, int, list, dict))  # comparing a value from Vault would decrypt it
         return value is None or (is_comparable and value == DEFAULTS.get(name))
 
+    def is_emptied(self, name: str) -> bool:
+        """Return whether a variable that converts to an empty value says so explicitly. Raises Invalid."""
+        value = self.get(name)
+        is_blank = value is None or (isinstance(value, str) and not value.strip())
+        has_only_blanks = isinstance(value, list) and bool(value)
+        return not (is_blank or has_only_blanks or may_hide_absence(self.raw[name], self.raw))
+
     def get(self, name: str) -> Any:
         """Return a variable as plain data, or None if it is absent or has no value. Raises Invalid."""
         try:
@@ -80,6 +97,14 @@ class Variables:
         if name in _COMMA_SEPARATED and isinstance(value, str) and not value.lstrip().startswith("["):
             value = [part.strip() for part in value.split(",") if part.strip()]
         return convert(name, value, SPECS[name])
+
+
+def undefined_error(name: str, loss: str) -> str:
+    """Return the message for a variable of `EMPTY` that is undefined, although it has something to remove."""
+    return (
+        f"{name} is undefined or has no explicit value, so the play would {loss}."
+        f" Check its name, and that its file is loaded. If you want that, write `{name}: {json.dumps(EMPTY[name])}`"
+    )
 
 
 def convert(name: str, value: Any, spec: Mapping[str, Any]) -> Any:

@@ -1,4 +1,6 @@
 ---
+# A variable that is undefined or null removes nothing. If it has something to remove, the play stops: write [], {}, false or 0 for that.
+
 # Set one of these: the archive from `make wheelhouse`, or the Debian package from `make deb`. Hosts need no internet access.
 # With a pattern, such as build/rostra-0.5.0-py*.tar.gz, each host gets the archive for its Python and architecture.
 rostra_wheelhouse: ""
@@ -10,7 +12,7 @@ rostra_version: >-
 rostra_python: ""
 # Hosts with HTTP services, with their callers, or with gateways need Envoy. Set one of these: whether to install it from the
 # archive of `make wheelhouse ENVOY=1`, or the Debian package from `make envoy-deb`.
-rostra_envoy: false
+rostra_envoy: null
 rostra_envoy_package: ""
 
 rostra_datacenter: dc1
@@ -28,13 +30,13 @@ rostra_client_address: 127.0.0.1
 rostra_http_port: 8500
 rostra_dns_port: 8600
 # HTTPS port on rostra_bind_address, usually 8501; 0 disables it. Prometheus needs it. It is registered as `rostra-agent`.
-rostra_https_port: 0
+rostra_https_port: null
 
 # Consul's service and check definitions for this host. Removing one deregisters it.
-rostra_services: []
-rostra_checks: []
+rostra_services: null
+rostra_checks: null
 # Whether this host runs a mesh gateway, on rostra_bind_address.
-rostra_mesh_gateway: false
+rostra_mesh_gateway: null
 rostra_mesh_gateway_port: 8443
 # The address and port at which other sites reach the gateway, if they differ from its own.
 rostra_mesh_gateway_wan_address: "{{ rostra_wan_address }}"
@@ -44,25 +46,25 @@ rostra_mesh_gateway_dials_out: "{{ rostra_datacenter in rostra_outbound_only_dat
 # This site's peers: [{name, token_to or token_from, addresses, state}]. Both token files are on the controller.
 rostra_peerings: []
 # The services that this site exports, {service: [peers]}.
-rostra_exports: {}
+rostra_exports: null
 # This site's intentions for callers from other sites, as in rostra_intentions, with sources such as peer:shop/web.
-# A list replaces all such intentions of the site, also those made by hand.
+# A list replaces all such intentions of the site, also the allows that were made by hand. Unset: they stay as they are.
 rostra_peer_intentions: null
 # Cluster-wide intentions: [{source, destination, action, description, state}].
-rostra_intentions: []
+rostra_intentions: null
 # Cluster-wide configuration entries: [{Kind, Name, ...}], as in docs/reference/config-entries.md.
-rostra_config_entries: []
+rostra_config_entries: null
 # Cluster-wide ACL policies, {name: rules}, and keys, {key: value}.
-rostra_policies: {}
-rostra_kv: {}
+rostra_policies: null
+rostra_kv: null
 # Key prefixes that keep their earlier versions. Removing one here does not disable it: use `rostra history disable`.
 rostra_history_prefixes: []
 # The plays label cluster-wide objects with this owner, and delete those that are no longer in the variables.
 rostra_owner: rostra.rostra.site
 # The version of Consul that agents answer as, "1.8" or "1.22": see docs/reference/consul-api.md. Empty: the agent's default.
 rostra_consul_api: ""
-# Whether /usr/local/bin/consul is a link to Rostra. Nomad and many scripts run the command by that name.
-rostra_consul_command: false
+# Whether /usr/local/bin/consul is a link to Rostra. Nomad and many scripts run the command by that name. Unset: unchanged.
+rostra_consul_command: null
 # Whether proxies start from disk while no server responds: see docs/operate/outage.md. It stores their keys in rostra_data_dir.
 # Unset: true on a new host, and unchanged on any other. A change applies when the agent restarts.
 rostra_offline_mesh: null
@@ -70,11 +72,11 @@ rostra_offline_mesh: null
 # Unset: true on a new host, and unchanged on any other. A change applies when the agent restarts.
 rostra_offline_http: null
 # The trees of keys that each host stores for that, unencrypted, such as [config/].
-rostra_offline_key_prefixes: []
+rostra_offline_key_prefixes: null
 # The mesh CA's LeafCertTTL. With 120h, the mesh outlasts three days without servers. Empty: unchanged.
 rostra_leaf_cert_ttl: ""
 # Any other settings of docs/reference/configuration.md, as in a JSON file.
-rostra_config: {}
+rostra_config: null
 
 rostra_user: rostra
 rostra_group: rostra
@@ -88,7 +90,7 @@ rostra_token_file: /etc/rostra/management-token
 rostra_operator_host: >-
   {{ (rostra_model.site_servers | reject('in', rostra_down_servers | default([])) | list + rostra_model.site_servers) | first }}
 rostra_least_free_mb: 500
-rostra_firewall: false # whether to restrict the cluster's ports to its nodes with nftables
+rostra_firewall: null # whether to restrict the cluster's ports to its nodes with nftables
 # Whether to open the cluster's ports in firewalld, if it runs. Unset: true on a new host, and unchanged on any other.
 rostra_firewalld: null
 rostra_firewalld_zone: "" # empty: the zone of the interface with rostra_bind_address
@@ -107,7 +109,7 @@ rostra_restart_all: false
 rostra_restart_proxies: false
 rostra_drain_seconds: 30
 # The feature level to hold, so that an upgrade can be rolled back: see docs/operate/ansible.md. 0: none.
-rostra_max_feature_level: 0
+rostra_max_feature_level: null
 
 # For migrate_from_consul.yml: this host's Consul agent, its unit, and a file on this host with a Consul ACL token.
 rostra_consul_address: http://127.0.0.1:8500
@@ -138,7 +140,7 @@ rostra_lost: []
 
 # Snapshots: their directory on the servers, how many to keep, and the schedule of the role rostra_backup.
 rostra_backup_dir: /var/backups/rostra
-rostra_backup_retain: 30
+rostra_backup_retain: null # unset: as many as the host's timer keeps, or else 30
 rostra_backup_on_calendar: hourly
 rostra_backup_token_file: /etc/rostra/backup-token
 # For backup.yml: a directory on the controller to copy the snapshot to.
@@ -147,6 +149,7 @@ rostra_backup_fetch_to: ""
 rostra_snapshot: ""
 rostra_restore: false # whether it restores, or only shows what would change
 rostra_restore_keep: acl # parts of the current state to keep: acl, ca, operator
+rostra_restore_force: false # whether a restore that does not keep acl may bring back deleted tokens or earlier permissions
 
 # For rebuild.yml: whether it rebuilds although a linked site has newer ACLs, entries or intentions.
 rostra_rebuild_force: false

@@ -197,6 +197,9 @@ argument_specs:
       rostra_restore:
         type: bool
         description: Whether C(restore.yml) restores, or only shows what would change.
+      rostra_restore_force:
+        type: bool
+        description: Whether C(restore.yml) may bring back deleted tokens, or earlier versions of tokens, roles and policies.
       rostra_restore_keep:
         type: str
         description: Parts of the current state that a restore keeps.

@@ -23,6 +23,9 @@
       rules: 'acl = "write"' # a snapshot has the tokens, so no lesser right will do
       file: "{{ rostra_model.backup_token_file }}"
 
+- name: Find the number of snapshots to keep
+  ansible.builtin.import_tasks: retention.yml
+
 - name: Write the units
   ansible.builtin.template:
     src: "{{ item }}.j2"

@@ -1,5 +1,5 @@
 ---
-# One call for each host. The public roles use this, because a user's play may have the strategy `free`, which cannot run a task once.
+# One call for each host. The public roles use this, because a user's play may run them on each host at another time.
 - name: Record this host's request
   ansible.builtin.set_fact:
     rostra_open_request: "{{ rostra_own_request | combine({'call': ''}) }}"

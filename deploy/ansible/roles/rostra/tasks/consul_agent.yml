@@ -40,6 +40,10 @@
 - name: List the imported services
   ansible.builtin.import_tasks: inspect.yml
 
+- name: Check that no undefined variable removes something
+  rostra.rostra.rostra_inventory:
+    step: check_losses
+
 - name: Allow the agent to register the imported services
   ansible.builtin.include_tasks: rights.yml
 

@@ -5,7 +5,7 @@
 
 - name: Enable the history of keys # first, so that this run's changes can be undone
   ansible.builtin.include_tasks: history.yml
-  when: inventory_hostname == rostra_site_runner and rostra_model.history_prefixes | length > 0
+  when: inventory_hostname == rostra_site_runner and rostra_site_model.history_prefixes | length > 0
 
 # Of the cluster, not of a host. What was written for rostra_owner and is in the variables no more, is removed.
 # A site that follows a primary replicates all of this, except the keys and what concerns its peers.
@@ -33,7 +33,11 @@
 
 - name: Make and delete the peerings
   ansible.builtin.include_tasks: peering.yml
-  loop: "{{ rostra_model.peerings if inventory_hostname == rostra_site_runner else [] }}"
+  loop: "{{ rostra_site_model.peerings if inventory_hostname == rostra_site_runner else [] }}"
   loop_control:
     loop_var: rostra_peer
     label: "{{ rostra_peer.name }}"
+
+- name: Fail if the inventory contradicts another writer's deny
+  ansible.builtin.import_tasks: kept_denies.yml
+  when: not rostra_fails_later | default(false)

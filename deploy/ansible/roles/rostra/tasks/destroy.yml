@@ -87,21 +87,15 @@
     chdir: /etc
     removes: /etc/needrestart/conf.d/rostra.conf
 
-- name: Check whether the backups are on a network file system
-  ansible.builtin.command:
-    argv: [stat, --file-system, --format=%T, "{{ rostra_model.backup_dir }}"]
-  register: rostra_backups
-  changed_when: false
-  failed_when: false
-  check_mode: false
-
 - name: Remove all files
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
-  loop: "{{ (rostra_model.traces + rostra_own_backups + rostra_found_units.files | map(attribute='path')) | select('search', rostra_own_path) }}"
-  vars:
-    rostra_own_backups: "{{ [] if rostra_backups.stdout is search('nfs|cifs|smb|ceph|fuse|gfs|lustre|9p') else [rostra_model.backup_dir] }}"
+  loop: "{{ (rostra_model.traces + rostra_found_units.files | map(attribute='path')) | select('search', rostra_own_path) }}"
+
+- name: Keep the backups
+  ansible.builtin.include_tasks: keep_backups.yml
+  when: rostra_model.backup_dir is search(rostra_own_path)
 
 - name: Check whether the token directory is empty
   ansible.builtin.find:

@@ -6,7 +6,7 @@
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   vars:
     rostra_missing_prefixes: >-
-      {{ rostra_model.history_prefixes
+      {{ rostra_site_model.history_prefixes
       | reject('in', (rostra_history.stdout | from_json).Prefixes | map(attribute='Prefix') | list) | list }}
   block:
     - name: List the prefixes that have history

@@ -6,14 +6,14 @@
   ansible.builtin.import_tasks: inspect.yml
 
 # A task that runs once needs ignore_errors, or an unreachable server fails all hosts.
-- name: Find the objects that a misspelt variable would delete
+- name: Find the objects that an undefined variable would delete
   rostra.rostra.rostra_content:
     address: "{{ rostra_api }}"
     token_file: "{{ rostra_model.token_file }}"
     content: "{{ item.content | to_json }}"
-  loop: "{{ rostra_fleet.suspected_content }}"
+  loop: "{{ rostra_fleet.undefined_content }}"
   loop_control:
-    label: "{{ item.suspects.values() | join(', ') }}"
+    label: "{{ item.content.undefined | join(', ') }}"
   delegate_to: "{{ rostra_operators[item.site] if item is defined else inventory_hostname }}"
   register: rostra_previewed_deletions
   run_once: true

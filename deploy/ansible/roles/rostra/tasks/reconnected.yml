@@ -51,5 +51,9 @@
 - name: List the services that were imported from Consul
   ansible.builtin.import_tasks: inspect.yml
 
+- name: Check that no undefined variable removes something
+  rostra.rostra.rostra_inventory:
+    step: check_losses
+
 - name: Let it register its services
   ansible.builtin.import_tasks: rights.yml

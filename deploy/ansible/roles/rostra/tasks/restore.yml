@@ -89,6 +89,14 @@
     - name: Replace the current state
       when: rostra_model.restore and not ansible_check_mode and not rostra_is_same
       block:
+        - name: Refuse to undo revocations
+          ansible.builtin.assert:
+            that: rostra_model.restore_force or 'acl' in rostra_model.restore_keep or 'needs -force' not in rostra_preview.stderr
+            quiet: true
+            fail_msg: >-
+              Nothing was restored, because this snapshot could undo revocations. Keep the current tokens and policies with
+              -e rostra_restore_keep=acl, or restore them too with -e rostra_restore_force=true
+
         - name: Save the current state
           ansible.builtin.command:
             argv: [rostra, snapshot, save, "-token-file={{ rostra_model.token_file }}", "{{ rostra_before }}"]

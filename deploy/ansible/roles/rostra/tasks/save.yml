@@ -21,6 +21,9 @@
         group: "{{ rostra_model.group }}"
         mode: "0700"
 
+    - name: Find the number of snapshots to keep
+      ansible.builtin.import_tasks: retention.yml
+
     - name: Save and verify a snapshot
       ansible.builtin.command:
         argv:
@@ -28,7 +31,7 @@
           - snapshot
           - agent
           - -interval=0
-          - -retain={{ rostra_model.backup_retain }}
+          - -retain={{ rostra_retained }}
           - -local-path={{ rostra_model.backup_dir }}
           - -token-file={{ rostra_model.token_file }}
       environment:

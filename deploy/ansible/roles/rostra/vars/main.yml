@@ -7,6 +7,8 @@ rostra_api: "unix://{{ rostra_model.data_dir }}/agent.sock"
 rostra_is_server: "{{ inventory_hostname in groups['rostra_servers'] }}"
 # What inspect.yml has seen. One look costs a tenth of ten tasks that each look at one file.
 rostra_host: "{{ rostra_looked.host }}"
+# The model of the server whose cluster-wide variables apply, whether or not it is up.
+rostra_site_model: "{{ hostvars[(rostra_fleet.writers | default({})).get(rostra_model.site, inventory_hostname)].rostra_model }}"
 # What module_utils/agent_config.py composes rostra.json from.
 rostra_agent_config: >-
   {{ rostra_model.agent_config | combine({'vault_values': rostra_model.vault_values, 'kept_by_servers': rostra_model.site_servers
@@ -47,6 +49,8 @@ rostra_own_path: rostra
 rostra_proxy_faults: >-
   {{ (rostra_examined.stdout | from_json).Findings | selectattr('Name', 'in', ['proxies', 'envoy']) | selectattr('Status', 'eq', 'fault')
   | map(attribute='Found') | list }}
+# The number of snapshots to keep. See tasks/retention.yml.
+rostra_retained: "{{ rostra_model.backup_retain if rostra_model.backup_retain is not none else rostra_scheduled.stdout or 30 }}"
 # The files of rebuild.yml, on the controller.
 rostra_snapshot_path: "{{ [rostra_model.here, rostra_model.snapshot] | path_join }}"
 rostra_recovery_key_path: "{{ [rostra_model.here, rostra_model.recovery_key] | path_join }}"
