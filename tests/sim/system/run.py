@@ -24,6 +24,7 @@ from tests.sim.system.kernel.scheduler import kernel, sleep
 from tests.sim.system.plan import Event, Plan
 from tests.sim.system.recovery import Recovery
 from tests.sim.system.workloads import changes
+from tests.sim.system.workloads.access import probe_defaults
 from tests.sim.system.workloads.locks import TTL_S, Lock
 from tests.sim.system.workloads.registers import Registers, write_large_values
 from tests.sim.system.workloads.services import Service, flap, look_up_services
@@ -118,6 +119,7 @@ class Run:
                 partial(look_up_services, host, self._services, world.rng("lookups", host)),
                 partial(self._registers.use, host, world.rng("registers", host), 4.0),
                 partial(watched_key.watch, host),
+                partial(probe_defaults, world, host, world.rng("defaults", host)),
                 *(partial(change.probe, host, world.rng(change.name, host)) for change in all_changes),
             ]
         world.operator.start_thread(partial(abandon_sessions, world, world.rng("sessions")))

@@ -29,10 +29,20 @@ SERVER_PORT = 8300
 #: What the oracles check, besides the promises of `tests/torture/promises.py`.
 DEFECT = "No process logs an internal error or crashes"
 REGISTERED = "A service whose checks never failed stays registered"
+SERVERS_DECIDE = "No agent is less strict than its servers"
 PROGRESS = "The workloads make progress"
 #: The line of the timeline after which the events begin.
 STARTED = "everything works"
 
+_SERVER_ACLS = {"acl.enabled": True, "acl.default_policy": "deny"}
+#: What a client's files may say instead.
+_CLIENT_ACLS = (
+    _SERVER_ACLS,
+    {},
+    {"acl.enabled": True},
+    {"acl.enabled": False},
+    {"acl.enabled": True, "acl.default_policy": "allow"},
+)
 _TROUBLE_CHECK_S = 0.2
 
 
@@ -98,6 +108,8 @@ class World:
         #: The latest time at which the last event ends, and whether it has ended.
         self.calm_at = math.inf
         self.is_calm = False
+        #: The hosts whose agent has had a response of a server.
+        self.connected_hosts: set[Host] = set()
         self.on_next_log: list[Callable[[], None]] = []
         for host in self.hosts:
             host.configure(self._base_settings(host))
@@ -246,8 +258,7 @@ class World:
         settings: dict[str, object] = {
             "retry_join": [server.address for server in servers],
             "encrypt": base64.b64encode(hashlib.sha256(b"simulation").digest()).decode(),
-            "acl.enabled": True,
-            "acl.default_policy": "deny",
+            **(_SERVER_ACLS if host.is_server else self.rng("ACL settings", host).choice(_CLIENT_ACLS)),
             "acl.tokens.default": MANAGEMENT_TOKEN,
         }
         if host.is_server:
