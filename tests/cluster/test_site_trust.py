@@ -78,6 +78,20 @@ async def test_bundle_with_our_trust_domain_is_refused_with_a_reason(tmp_path: P
         assert not ask(await sites["dc1"].leading(), SiteTrusts())
 
 
+async def test_site_gets_its_trust_domain_once_the_link_that_had_it_is_removed(tmp_path: Path) -> None:
+    async with Sites(tmp_path, {"dc1": 1, "dc2": 1, "dc3": 1}, {"dc2": SHARED_DOMAIN, "dc3": SHARED_DOMAIN}) as sites:
+        here = await sites["dc1"].leading()
+        await sites.link("dc1", "dc2")
+        await eventually(lambda: ask(here, SiteTrusts()))
+        await sites.link("dc1", "dc3")
+        await eventually(lambda: "`rostra link remove dc2`" in sites.row("dc1", "dc3").reason)
+        assert list(ask(here, SiteTrusts())) == ["dc2"]
+
+        await here.node.own_write(DeleteLink("dc2"))
+
+        await eventually(lambda: list(ask(here, SiteTrusts())) == ["dc3"])
+
+
 async def test_stored_bundle_stays_if_a_later_one_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchange, "OLDER_CARD_S", 0.0)
     async with Sites(tmp_path, {"dc1": 1, "dc2": 1}) as sites:

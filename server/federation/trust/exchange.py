@@ -42,6 +42,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, RostraError
 from rostra.wire.methods import Done
 from rostra.wire.methods.ca import CA_REPORT_SITE_ROOTS, SiteRootsReport
+from rostra.wire.values.shell import shell_command
 
 log = get("site-trust")
 
@@ -213,11 +214,12 @@ def _not_pinned(site: str, announced: str, pinned: str) -> str:
 
 
 def _taken(site: str, trust_domain: str, owner: str) -> str:
+    removal = f". If the domain is not that of {owner}, run `{shell_command('rostra link remove', owner)}`"
     return (
         f"mesh calls to and from {site} are refused, because it has the same trust domain as"
         f" {owner or 'this datacenter'} ({trust_domain}), as after a restore of one snapshot or a migration of one"
         " Consul federation. Set up one of the two as a new cluster without `connect.ca_config.cluster_id`, and restore"
-        " its data with `rostra snapshot restore -keep=ca`"
+        f" its data with `rostra snapshot restore -keep=ca`{removal if owner else ''}"
     )
 
 
