@@ -41,7 +41,6 @@ ALLOWED = {
         "wire.reasons",
         "wire.values.durations",
         "wire.values.shell",
-        "wire.conventions.copies",
         "wire.conventions.local_accessor",
         "wire.conventions.lock_timing",
     ),
@@ -88,6 +87,7 @@ ALLOWED = {
         "wire.methods.migration",
         "runtime.migration.policy_fence",
         "wire.conventions.serving",
+        "wire.conventions.copies",
         "wire.conventions.site_changes",
     ),
 }
