@@ -26,6 +26,7 @@ from rostra.agent.checks.periodic import Deadline, run_periodically
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.url import without_secrets
 from rostra.agent.cluster.interface import Servers
+from rostra.agent.definitions.definition import Scripts
 from rostra.agent.registration import following
 from rostra.agent.registration.bounds import check_bytes
 from rostra.agent.registration.changes import ChangeFeed
@@ -70,6 +71,7 @@ UNSUPPORTED_S = 60.0
 _NO_RESULT = (Gap.ABSENCE.value, Gap.REBOOT.value)
 #: The end of the output of an alias whose target has no output.
 _MIRRORS_NO_OUTPUT = '" failing: '
+_SCRIPTS_DISABLED = "This check cannot run: set enable_script_checks, define it in a file, or deregister it."
 
 
 class CheckSettings(Protocol):
@@ -82,6 +84,7 @@ class CheckSettings(Protocol):
     output_bytes_max: int
     discard_output: bool
     disable_flap_damping: bool | None
+    scripts: Scripts
     recovery: Recovery
 
     def random(self) -> float: ...
@@ -113,7 +116,9 @@ class CheckRunner:
     def put(self, spec: CheckSpec, from_file: int) -> None:
         """Start running `spec`. A replaced check keeps its status, and an unchanged check keeps running."""
         before = self._inventory.checks.get(spec.id)
-        if before is not None and before.spec == spec and before.row.service_id == spec.service_id:
+        is_same = before is not None and before.spec == spec and before.row.service_id == spec.service_id
+        is_forbidden = self._is_forbidden(spec, from_file)
+        if before is not None and is_same and is_forbidden == self._is_forbidden(spec, before.from_file):
             before.from_file = from_file
             return
         owner = self._inventory.services.get(spec.service_id)
@@ -129,6 +134,12 @@ class CheckRunner:
             type=spec.type,
         )
         kept = self._store.states.pop(spec.id, None)
+        if is_forbidden:  # without the check, its instance would count as passing
+            if before is not None:
+                self.stop(before)
+            log.warn("a stored script check is not started, because script checks are disabled", check=spec.id)
+            self.add(LocalCheck(row._replace(status=CRITICAL, output=_SCRIPTS_DISABLED), spec, spec.token))
+            return
         is_state_lost = self._store.is_damaged(STATES, spec.id)
         if is_state_lost:
             row = row._replace(status=CRITICAL)
@@ -165,6 +176,10 @@ class CheckRunner:
         has_moved = before is not None and (before.row.type, before.row.service_id) != (spec.type, spec.service_id)
         if has_moved or is_state_lost or is_reset:
             self.keep_state(check)  # a restart must find this status
+
+    def _is_forbidden(self, spec: CheckSpec, from_file: int) -> bool:
+        """Return whether this is a script check that was registered over HTTP while that was still allowed."""
+        return not from_file and not self._settings.scripts.remote and kinds.of(spec).runs_programs
 
     def add(self, check: LocalCheck) -> None:
         self._inventory.put_check(check)

@@ -26,7 +26,6 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
-from rostra.agent.checks import kinds
 from rostra.agent.checks.check import CRITICAL
 from rostra.agent.checks.exposed import ExposedChecks
 from rostra.agent.checks.spec import GATEWAY_LISTENING, OUTPUT_BYTES_MAX, SIDECAR_LISTENING, CheckSpec
@@ -802,7 +801,7 @@ class LocalAgent:
         service.saved_checks = frozenset(spec.id for spec in specs)
         refuse_reserved(row.id, specs, is_server=self.is_server)
         refuse_sockets(row, self.socket_dirs)
-        self._put_service(service, [spec for spec in specs if self._may_restore(spec)])
+        self._put_service(service, specs)
 
     def _restore_check(self, kept: Json) -> None:
         stored = kept["maintenance"] if "maintenance" in kept else kept["spec"]
@@ -812,16 +811,11 @@ class LocalAgent:
             row = read_kept(CheckRow, stored)._replace(node=self.node)
             if row.id not in self.checks:  # its service may have registered a damaged check again
                 self._runner.add(LocalCheck(row, token=kept.get("token", "")))
-        elif self._may_restore(spec := _renamed(read_kept(CheckSpec, stored))):
+        else:
+            spec = _renamed(read_kept(CheckSpec, stored))
             self._runner.put(spec, from_file=0)
             if is_reserved(stored["id"]):
                 self._store.misnamed.append((stored["id"], spec))
-
-    def _may_restore(self, spec: CheckSpec) -> bool:
-        if not kinds.of(spec).runs_programs or self.scripts.remote:
-            return True
-        log.warn("a stored script check is not started, because script checks are disabled", check=spec.id)
-        return False
 
     def limit(self, targets: Targets) -> None:
         """Restrict the networks that proxies (immediately) and checks (from their next run) may connect to."""

@@ -11,8 +11,10 @@ import pytest
 
 from rostra.server.state.commands import COMMANDS
 from rostra.server.state.discovery.catalog import Deregister
+from rostra.server.state.discovery.health_guard import SetGuard
+from rostra.server.state.discovery.health_guard_decision import GUARD_SINCE
 from rostra.server.state.key_value.kv import DeleteKey
-from rostra.server.state.membership.cluster import RaiseLevel, ReapTombstones
+from rostra.server.state.membership.cluster import Bootstrap, RaiseLevel, ReapTombstones
 from rostra.server.state.mesh.intention import DeleteIntention, SetIntention
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store
@@ -21,6 +23,7 @@ from rostra.wire.codec import encode_value
 from rostra.wire.feature_level import newer_fields
 from tests.support.entries import apply, encode_entry
 from tests.support.releases import LEVELS, VERSIONS, release, run_in
+from tests.support.state.health_guard import instance, report
 from tests.support.state.samples import CLUSTER, SAMPLES
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.parametrize("version", VERSIONS)]
@@ -113,6 +116,21 @@ def test_release_reaches_the_same_state_and_reads_ours_at_its_feature_level(vers
     ours = captured(store)
     assert tables(msgpack.unpackb(run_in(old, APPLY, msgpack.packb(log)))) == tables(ours)
     assert tables(msgpack.unpackb(run_in(old, LOAD, msgpack.packb(ours)))) == tables(ours)
+
+
+def test_release_holds_the_same_instances_without_settings_of_the_health_guard(version: str, tmp_path: Path) -> None:
+    if LEVELS[version] < GUARD_SINCE:
+        pytest.skip("the release has no health guard")
+    commands = [SAMPLES[Bootstrap.kind], RaiseLevel(LEVELS[version]), SetGuard(50)]
+    commands += [*map(instance, range(5)), *map(report, range(5))]
+    log = [encode_entry(command, cluster_id=CLUSTER) for command in commands]
+    store = Store()
+    for entry in log:
+        apply(store, entry)
+    assert len(store.tables.held) == 2
+    assert not store.tables.guard.rows
+    theirs = msgpack.unpackb(run_in(release(version, tmp_path), APPLY, msgpack.packb(log)))
+    assert tables(theirs) == tables(captured(store))
 
 
 def test_only_newer_versions_know_the_command_that_raises_the_feature_level(version: str, tmp_path: Path) -> None:

@@ -168,6 +168,30 @@ async def test_scripts_run_only_where_they_are_allowed() -> None:
         await eventually(lambda: statuses(local) == {"s": "passing"})
 
 
+@pytest.mark.parametrize("is_inline", [True, False])
+async def test_stored_script_check_is_critical_while_scripts_are_disabled(tmp_path: Path, is_inline: bool) -> None:
+    check = {"CheckID": "s", "Name": "s", "Args": ["true"], "Interval": "1h", "DeregisterCriticalServiceAfter": "1m"}
+    async with agent(tmp_path, scripts=Scripts(remote=True)) as local:
+        await local.register_service({"Name": "web", "Checks": [check] if is_inline else []})
+        if not is_inline:
+            await local.register_check(check | {"ServiceID": "web"})
+        await eventually(lambda: statuses(local) == {"s": "passing"})
+
+    async with agent(tmp_path) as local:
+        await local.register_service({"Name": "web", "Tags": ["new"]})
+        assert statuses(local) == {"s": "critical"}
+        assert "enable_script_checks" in output(local, "s")
+        assert local.checks["s"].task is None
+        assert local.checks["s"].critical_since is None  # so its service stays
+
+    async with agent(tmp_path, scripts=Scripts(remote=True)) as local:
+        await eventually(lambda: statuses(local) == {"s": "passing"})
+
+    async with agent(tmp_path, scripts=Scripts(local=True)) as local:
+        await local.register_check(check | {"ServiceID": "web"}, from_file=True)
+        await eventually(lambda: statuses(local) == {"s": "passing"})
+
+
 async def test_service_write_does_not_allow_script_checks() -> None:
     web = PolicyAuthorizer(frozenset({Grant("service", "web", False, "write")}))
     operator = PolicyAuthorizer(web.grants | {Grant("agent", "", True, "write")})
