@@ -23,6 +23,7 @@ from rostra.agent.cluster.membership.node_settings import data_dir, log_outputs,
 from rostra.agent.companion_units import HAND_BACK, has_agent_taken_over, note_server_unit, wait_for_units
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.config.drain_default import record_default
+from rostra.agent.config.tolerated import record_tolerated
 from rostra.agent.own_address import AddressWatch
 from rostra.agent.startup_checks import check_agent_data, check_bind, check_trust, lapse_message
 from rostra.runtime.concurrency.tasks import (
@@ -178,6 +179,7 @@ def _lock(config: Config) -> DataDirectory | None:
     record_default(config.data_dir, drains=config.drains_by_default)
     _make_private(config)
     check_agent_data(config)
+    record_tolerated(config.data_dir, config.tolerated)
     set_aside_unusable(lock.path, of_server=False)
     return lock
 

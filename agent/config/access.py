@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rostra.agent.config.problems import LoadState
+from rostra.agent.config.tolerated import refuse_if_new
 from rostra.agent.settings.table import SETTINGS, Config
 from rostra.runtime.storage.stored_policy import read_policy
 from rostra.wire.conventions.access_policy import OPEN, AccessPolicy
@@ -40,8 +41,9 @@ def settle_access(found: LoadState) -> None:
         where = found.origin("acl_enabled")[0]
         found.concern(legacy.where, legacy.key, f"ACLs stay disabled, because acl.enabled is false ({where})")
     elif not is_explicit and v["acl_default_policy"] == "deny" and not stored.has_acls:
-        found.reject_setting(
-            "acl_default_policy",
+        refuse_if_new(
+            found,
+            *found.origin("acl_default_policy"),
             "this denies nothing while ACLs are off: add acl.enabled = true, or acl.enabled = false to keep them off",
         )
     if v["server"]:

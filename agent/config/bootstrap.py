@@ -10,7 +10,7 @@ import json
 import re
 
 from rostra.agent.config.problems import LoadState, Problem
-from rostra.agent.config.upgrade import refuse_if_new
+from rostra.agent.config.tolerated import refuse_if_new
 from rostra.agent.definitions.values import Secret
 from rostra.mesh.bootstrap import problems_in_new_cluster, with_denies_of
 from rostra.mesh.entries import INTENTIONS, EntryKey, key_of, title

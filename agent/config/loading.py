@@ -324,6 +324,7 @@ class Loading(LoadState):
             warnings=tuple(self.warnings),
             concerns=tuple(self.concerns),
             exposures=tuple(self.exposures),
+            tolerated=tuple(self.tolerated),
             upgrade_warnings=tuple(upgrade_warnings(self)),
             max_feature_level_where=self.origin("max_feature_level")[0],
             origins=tuple((SETTINGS[name].name, origin) for name, origin in self.origins.items() if name in SETTINGS),

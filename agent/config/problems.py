@@ -57,6 +57,7 @@ class LoadState:
         self.warnings: list[str] = []
         self.concerns: list[str] = []
         self.exposures: list[str] = []
+        self.tolerated: list[str] = []  # see `tolerated.py`
         self.ignored: dict[str, Given] = {}  # by the name in `ignored.py`
         self.unused: dict[str, None] = {}  # for the one warning about harmless keys
         self.skipped_files: list[str] = []  # of configuration directories

@@ -1,8 +1,8 @@
 """Refuse a configuration that asks for a protection which the agent would not apply.
 
 The request may be in text that the loader does not use, in a malformed value, or in a key that Rostra does not
-support. Each is refused only if the agent would really be less protected. A node that already has data still starts,
-and `rostra doctor` fails there.
+support. Each is refused only if the agent would really be less protected. `tolerated.py` spares a node that
+already had the mistake before its upgrade.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 from rostra.agent.config.ignored import IGNORED_BY_NAME
 from rostra.agent.config.problems import LoadState, Problem
-from rostra.agent.config.upgrade import refuse_if_new
+from rostra.agent.config.tolerated import refuse_if_new
 from rostra.agent.definitions.values import ANY_ADDRESS
 from rostra.agent.settings.table import SETTINGS
 from rostra.runtime.parsing import inputs

@@ -22,7 +22,7 @@ from rostra.agent.config.problems import BAD, LoadState
 from rostra.agent.config.reconnect import check_reconnect_timeouts
 from rostra.agent.config.secret_sources import resolve
 from rostra.agent.config.tls import settle_tls
-from rostra.agent.config.upgrade import refuse_if_new
+from rostra.agent.config.tolerated import refuse_if_new
 from rostra.agent.definitions.values import ANY_ADDRESS, Secret
 from rostra.agent.settings.joins import CREDENTIALS, SOURCES_MAX, JoinSource, has_sdk, unknown_keys
 from rostra.agent.settings.table import DEFAULTS

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.config.problems import LoadState
-from rostra.agent.config.upgrade import refuse_if_new
+from rostra.agent.config.tolerated import refuse_if_new
 from rostra.agent.definitions.values import Secret
 from rostra.agent.settings.table import SETTINGS
 from rostra.wire.values.address import SANS_MAX, is_address, is_dns_name
@@ -74,14 +74,16 @@ def _settle_rpc_verify(found: LoadState) -> None:
     if not v["server"] or not v["encrypt"].reveal() or v["allow_auto_encrypt"] or (is_inherited and not has_ca):
         v["rpc_verify"] = False
     elif v["rpc_verify"] and not has_ca:
-        found.reject_setting("rpc_verify", "it needs the CA of the nodes' certificates: give ca_file or ca_path")
+        refuse_if_new(found, *found.origin("rpc_verify"), "it needs the nodes' CA: give ca_file or ca_path")
     elif v["rpc_verify"]:
         from rostra.runtime.tls.contexts import HttpsFiles
 
         try:
             HttpsFiles("", "", v["check_ca_file"], True, v["check_ca_path"]).anchors()
         except ValueError as e:
-            _complain_once(found, "check_ca_file" if v["check_ca_file"] else "check_ca_path", str(e))
+            origin = found.origin("check_ca_file" if v["check_ca_file"] else "check_ca_path")
+            if (*origin, str(e)) not in found.problems:
+                refuse_if_new(found, *origin, f"{e}; no new node could enroll with `encrypt`")
 
 
 def _settle_check_tls(found: LoadState) -> None:

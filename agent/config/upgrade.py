@@ -45,14 +45,6 @@ def has_data(found: LoadState) -> bool:
     return not found.values["dev"] and _exists(Path(found.values["data_dir"]) / "format", if_unknown=True)
 
 
-def refuse_if_new(found: LoadState, where: str, key: str, message: str) -> None:
-    """Report an error that earlier releases accepted. A node with data still starts, and `rostra doctor` fails."""
-    if has_data(found):
-        found.exposure(where, key, f"{message}. Only a node that already has data starts with this")
-    else:
-        found.problem(where, key, message)
-
-
 def upgrade_warnings(found: LoadState) -> Iterator[str]:
     """Yield a warning for each such key of a valid configuration. A node without data gets none."""
     values = found.values

@@ -573,6 +573,8 @@ class Config:
     concerns: tuple[str, ...] = ()
     #: The concerns that make `rostra doctor` fail, because a protection is missing.
     exposures: tuple[str, ...] = ()
+    #: The keys of the exposures that only an upgraded node may have: see `agent/config/tolerated.py`.
+    tolerated: tuple[str, ...] = ()
     #: Further warnings, which only `rostra validate` prints: see `agent/config/upgrade.py`.
     upgrade_warnings: tuple[str, ...] = field(default=(), compare=False)
     #: The position in a file, or the flag, that sets `max_feature_level`.

@@ -48,6 +48,7 @@ FILES = (
     DataFile("checks/*.json", caveat="a critical check takes its place"),
     DataFile("checks/state", kind="directory"),
     DataFile("checks/state/*.json", caveat="the check starts as critical"),
+    DataFile("tolerated.*", kind="output"),
     DataFile("last-run"),
     DataFile("recent"),
     DataFile("offline", kind="directory"),

@@ -7,6 +7,7 @@ import pytest
 from rostra.agent.config import ConfigErrors
 from rostra.agent.config.access import policy_of, under_policy
 from rostra.agent.config.loading import load
+from rostra.agent.config.tolerated import record_tolerated
 from rostra.runtime.storage.stored_policy import read_policy, write_policy
 from rostra.wire.conventions.access_policy import OPEN, AccessPolicy
 
@@ -24,12 +25,22 @@ def loaded(directory, text, *flags):
 
 
 @pytest.mark.parametrize("text", ['acl { default_policy = "deny" }', 'acl_default_policy = "deny"'])
-@pytest.mark.parametrize("has_data", [False, True])
-def test_default_deny_without_acls_is_refused(tmp_path, text, has_data):
-    if has_data:
-        (tmp_path / "format").write_text("1\n")
+def test_default_deny_without_acls_is_refused(tmp_path, text):
     with pytest.raises(ConfigErrors, match=r"add acl\.enabled = true"):
         loaded(tmp_path, text)
+
+
+def test_upgraded_node_keeps_only_the_mistakes_that_it_had(tmp_path):
+    mistake = 'acl { default_policy = "deny" }'
+    (tmp_path / "format").write_text("1\n")
+    record_tolerated(str(tmp_path), loaded(tmp_path, mistake).tolerated)
+
+    assert "denies nothing" in loaded(tmp_path, mistake).exposures[0]
+    with pytest.raises(ConfigErrors, match="partition"):
+        loaded(tmp_path, f'{mistake} partition = "team"')
+    record_tolerated(str(tmp_path), loaded(tmp_path, "").tolerated)
+    with pytest.raises(ConfigErrors, match="denies nothing"):
+        loaded(tmp_path, mistake)
 
 
 def test_default_deny_is_accepted_if_acls_are_off_on_purpose_or_on_at_the_servers(tmp_path):

@@ -22,6 +22,7 @@ VALUES = {
     "default_intention_policy": "deny",
     "token_management": "6f1c2a0e-8b47-4c1d-9a35-0d7e5b92c4f8",
     "https_verify": True,
+    "rpc_verify": True,
     "grpc_verify": True,
     "node_networks": ["127.0.0.0/8"],
     "wan_networks": ["10.0.0.0/8"],
