@@ -19,6 +19,7 @@ from rostra.mesh.kinds.extensions import is_authorization
 from rostra.mesh.kinds.parts import can_be_service
 from rostra.mesh.lint import covering_rules, listeners_without_tls, tls_conflicts
 from rostra.mesh.needs_http import lost_protections_of
+from rostra.mesh.proxy_config import lost_keys
 from rostra.mesh.unapplied import never_applied
 
 
@@ -149,6 +150,12 @@ def _extensions(entry: Json) -> Iterator[Ineffective]:
             yield Ineffective(one.setting.path, f"it must protect traffic, and {one.reason}", value)
 
 
+def _proxy_defaults(entry: Json) -> Iterator[Ineffective]:
+    yield from _extensions(entry)
+    for key, reason in lost_keys(entry.get("Config")):
+        yield Ineffective(("Config", key), f"it must protect traffic, and {reason}", reason)
+
+
 def _service_defaults(entry: Json) -> Iterator[Ineffective]:
     yield from _extensions(entry)
     if entry.get("Protocol") == "tcp":
@@ -195,7 +202,7 @@ _OF_KIND: dict[str, Callable[[Json], Iterator[Ineffective]]] = {
     "http-route": _http_route,
     "ingress-gateway": _ingress,
     "mesh": _mesh,
-    "proxy-defaults": _extensions,
+    "proxy-defaults": _proxy_defaults,
     "rate-limit": _rate_limit,
     "service-defaults": _service_defaults,
     "terminating-gateway": _terminating,

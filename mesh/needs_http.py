@@ -15,7 +15,9 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import API_GATEWAY, INBOUND, OUTBOUND, Extension, extensions_in
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
 from rostra.mesh.merge import merged
+from rostra.mesh.proxy_config import PUBLIC_LISTENER
 
+_UPSTREAM_LISTENER = "envoy_listener_json"
 _SET_PROTOCOL = 'set Protocol = "http" in its service-defaults'
 
 
@@ -28,7 +30,8 @@ def lost_protections_of(service: str, find: Find, sidecars: Sequence[Json], term
     defaults = find(("service-defaults", service.lower())) or {}
     own = [one for one in extensions_in([defaults]) if one.is_protective]
     exempt = exempt_extensions(service, find)
-    closing = [one for one in extensions_in([find(GLOBAL) or {}, defaults]) if one.closes_tcp and one not in exempt]
+    extensions = [one for one in extensions_in([find(GLOBAL) or {}, defaults]) if one not in exempt]
+    closing = [one for one in extensions if one.closes_tcp]
     found = set()
     if terminating:
         advice = "the callers need an outbound one, or the service a sidecar"
@@ -38,6 +41,9 @@ def lost_protections_of(service: str, find: Find, sidecars: Sequence[Json], term
     if gateway and not sidecars:
         return found | _of_gateway(gateway, own, closing)
     proxies = [merged(one, find) for one in sidecars]
+    protective = [one for one in extensions if one.is_protective]
+    for proxy in proxies:
+        found |= _behind_hatches(service, proxy, protective)
     protocol, source = protocol_of(service, find)
     if any(map(_is_tcp, proxies)) if proxies else source and protocol not in HTTP_PROTOCOLS:
         found |= {_needs_http(one, service, _SET_PROTOCOL) for one in closing if one.listeners == INBOUND}
@@ -61,6 +67,18 @@ def _of_gateway(gateway: Json, own: Sequence[Extension], closing: Sequence[Exten
         advice = "move that listener to another gateway"
         found |= {_needs_http(one, label, advice) for one in closing if one.listeners == API_GATEWAY}
     return found
+
+
+def _behind_hatches(service: str, proxy: Json, extensions: Sequence[Extension]) -> set[str]:
+    """Return a message for each extension whose listener an escape hatch replaces."""
+    hatches = {INBOUND: PUBLIC_LISTENER} if (proxy.get("config") or {}).get(PUBLIC_LISTENER) else {}
+    if any((one.get("config") or {}).get(_UPSTREAM_LISTENER) for one in proxy.get("upstreams", ())):
+        hatches[OUTBOUND] = _UPSTREAM_LISTENER
+    return {
+        f"the {hatches[one.listeners]} of {service} replaces the listener that would run {one.name}: remove one of them"
+        for one in extensions
+        if one.listeners in hatches
+    }
 
 
 def _is_tcp(listener: Json) -> bool:

@@ -6,6 +6,7 @@ them. Keys are read in any letter case.
 
 from __future__ import annotations
 
+import difflib
 import re
 from collections.abc import Iterator
 from ipaddress import ip_network
@@ -106,6 +107,8 @@ PROXY_PROTOCOL_SOURCES = "envoy_gateway_proxy_protocol_sources"
 PROXY_PROTOCOL_PORTS = "envoy_gateway_proxy_protocol_ports"
 ANY_PORT = "*"
 _ITEMS_MAX = 256
+#: Without these keys, a listener serves clients that it would otherwise refuse or distrust.
+_OPEN_IF_MISSPELT = ("require_sni", HTTPS_REDIRECTS, PROXY_PROTOCOL_PORTS)
 _EDGE = INGRESS_GATEWAYS | API_GATEWAYS
 _OBJECTS = _Objects()
 _BALANCE = Text("exact_balance")
@@ -229,6 +232,22 @@ def relays_tcp(config: Json) -> bool:
 def is_escape_hatch(key: str) -> bool:
     """Return whether this key can make Envoy read files or send to any socket."""
     return key.startswith("envoy_") and key.endswith(("_json", "_url"))
+
+
+def lost_keys(config: Json | None) -> Iterator[tuple[str, str]]:
+    """Yield each key that was meant to protect a listener and would be ignored, with what to write instead.
+
+    Invalid values of the other protective keys fail closed (`usable`), or are limits.
+    """
+    given = respelled(PROXY, config)
+    for key, value in given.items():
+        near = (
+            difflib.get_close_matches(key[:64].lower(), _OPEN_IF_MISSPELT, 1, 0.9) if key not in PROXY.by_name else ()
+        )
+        if near and value and near[0] not in given:
+            yield key, f"it is no known key: write {near[0]}"
+    if given.get("require_sni") and any(warnings({"config": {"require_sni": given["require_sni"]}})):
+        yield "require_sni", "its value is invalid: write true or false"
 
 
 def warnings(proxy: Json) -> Iterator[str]:

@@ -16,8 +16,8 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.extensions import extensions_in
 from rostra.mesh.lint import tls_conflicts
 from rostra.mesh.proxy_config import config_of
-from rostra.mesh.support import ENVOY_SIDECARS, NO_PROXY, OF_KIND, SIDECARS, TERMINATING_GATEWAYS, Proxy
-from rostra.mesh.unapplied import OF_OWN_PROXY, Listeners, Unapplied, for_protocol, never_applied, unapplied
+from rostra.mesh.support import ENVOY_SIDECARS, NO_PROXY, OF_KIND, SIDECARS, TERMINATING_GATEWAYS, Proxy, Support
+from rostra.mesh.unapplied import OF_OWN_PROXY, Listeners, Setting, Unapplied, for_protocol, never_applied, unapplied
 from rostra.server.state.engine.rows import ServiceRow
 
 HATCH_IS_OFF = "{} is ignored: it requires proxy.escape_hatches in the agent's configuration"
@@ -31,7 +31,10 @@ def unapplied_in_registration(row: ServiceRow) -> list[Unapplied]:
     is_builtin = row.kind == SIDECAR and config_of(row.proxy).get("engine") == "builtin"
     proxies = Proxy.BUILTIN if is_builtin else OF_KIND[row.kind]
     upstreams = (proxies,) * len(row.proxy.get("upstreams", ()))
-    return unapplied(PROXY, row.proxy, Listeners(_service(row), proxies, upstreams, not is_builtin), ("Proxy",))
+    found = unapplied(PROXY, row.proxy, Listeners(_service(row), proxies, upstreams, not is_builtin), ("Proxy",))
+    for key, reason in proxy_config.lost_keys(row.proxy.get("config")):
+        found.append(Unapplied(Setting(("Proxy", "Config", key), "", Support(NO_PROXY), reason), reason, True))
+    return found
 
 
 class Report(NamedTuple):

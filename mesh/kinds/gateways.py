@@ -197,7 +197,7 @@ _LINKED = Table(
     Field(
         "SNI",
         NAME,
-        "Server name to send and verify. Without `CAFile`, the gateway connects in plain text.",
+        "Server name to send and verify. It needs `CAFile`.",
         support=protective(TERMINATING_GATEWAYS),
     ),
     Field(

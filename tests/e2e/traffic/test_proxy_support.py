@@ -103,9 +103,9 @@ def test_writes_warn_or_are_refused(agent, db):
     def warnings(written) -> str:
         return agent.api.put("/v1/config", written).headers["X-Rostra-Warnings"]
 
-    assert "uses tcp" in warnings(
-        entry("service-defaults", "db", RateLimits={"InstanceLevel": {"RequestsPerSecond": 1}})
-    )
+    limited = entry("service-defaults", "later", RateLimits={"InstanceLevel": {"RequestsPerSecond": 1}})
+    assert "uses tcp" in warnings(limited)
+    assert "db uses tcp" in agent.api.put("/v1/config", limited | {"Name": "db", "Protocol": "tcp"}).text
     exported = [{"Name": "db", "Consumers": [{"Peer": "wset"}]}]
     assert "matches nobody" in warnings(entry("exported-services", "default", Services=exported))
     sources = [{"Name": "web", "Peer": "wset", "Action": "deny"}]

@@ -22,6 +22,7 @@ from rostra.acl.intention import decide
 from rostra.acl.permission import HttpRequest, decide_request
 from rostra.agent.xds.program import find_envoy
 from rostra.mesh.entries import INTENTIONS
+from rostra.mesh.ineffective import ineffective
 from rostra.mesh.kinds.intentions import intentions_of
 from tests.support.acl.path_evasions import EVASIONS
 from tests.support.mesh_entries import SERVICES, entry, intentions, permission, some_intentions, some_request
@@ -93,7 +94,7 @@ def test_envoy_decides_as_acl_does(guarded: Guarded, seed: int) -> None:
         return True
 
     for _ in range(13):
-        entries = [one for key, one in some_intentions(chance).items() if key[0] == INTENTIONS]
+        entries = [one for key, one in some_intentions(chance).items() if key[0] == INTENTIONS and not ineffective(one)]
         write(guarded.agent, *HTTP, *entries, only=True)
         rules = [rule for one in entries for rule in intentions_of(one)]
         asked = []

@@ -138,6 +138,9 @@ def test_only_fields_without_effect_cause_a_warning(entries, warned):
         (proxy(Engine="builtin", envoy_public_listener_json="{}"), True),
         (proxy("ingress-gateway", max_inbound_connections=1), False),
         (proxy("api-gateway", require_sni=True), False),
+        (proxy(require_sni="yes"), True),
+        (proxy(requre_sni=True), True),
+        (proxy("api-gateway", envoy_gateway_https_redirect={"80": 443}), True),
     ],
 )
 def test_registration_is_refused_only_for_a_new_required_protection(row, is_refused):

@@ -57,6 +57,7 @@ INEFFECTIVE = [
     (intentions("db", web=[rule("allow", PathPrefix="/"), rule("deny", PathPrefix="/a")]), "put the deny before"),
     (entry("rate-limit", "db", Sources=[{"Name": "a,b", "RequestsPerSecond": 1}]), 'one for "a"'),
     (defaults(MISSPELT, Protocol="http"), 'did you mean "URI"'),
+    (general(requre_sni=True), "write require_sni"),
     (general(MISSPELT), 'did you mean "URI"'),
     (defaults(AUTHZ | {"Name": "builtin/ext_authz"}), "use builtin/ext-authz"),
     (defaults(AUTHZ, Destination={"Addresses": ["192.0.2.1"], "Port": 1}), "terminating gateway"),
@@ -105,6 +106,7 @@ async def test_restore_or_migration_copies_the_entry(api, given):
         intentions("db", web=[rule("allow", PathPrefix="/"), rule("deny", PathPrefix="/")]),
         intentions("db", web=[rule("allow", PathPrefix="/a", Methods=["GET"]), rule("deny", PathPrefix="/a")]),
         intentions("db", web=[rule("deny", Header=[{"Name": ":authority", "Exact": "a,b"}])]),
+        general(require_sni=True, my_own_key=1, envoy_gateway_remove_trailing_dot=True),
         defaults(SCRIPT, Protocol="tcp"),
         defaults(SCRIPT | {"Arguments": {"Scrpt": "x = 1"}}),
         defaults(GRPC, Protocol="tcp"),
@@ -172,6 +174,12 @@ async def test_http_may_come_from_anywhere(api, given, source):
         api.servers.apply(ChangeEntries((all_http(),)))
     reply = await api.put("/v1/config/apply", {"Write": [given, *[all_http()] * (source == "transaction")]})
     assert reply.json["Applied"] is True
+
+
+async def test_authorization_is_refused_for_a_listener_that_an_escape_hatch_replaces(api):
+    with_sidecar(api, config={"envoy_public_listener_json": "{}"})
+    assert "replaces the listener" in (await api.put("/v1/config", defaults(GRPC))).text
+    assert (await api.put("/v1/config", defaults(SCRIPT))).json is True
 
 
 async def test_default_authorization_without_required_may_skip_tcp_services(api):
