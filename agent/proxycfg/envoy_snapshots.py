@@ -52,6 +52,7 @@ from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration.bounds import ports_of
 from rostra.agent.registration.proxy_choice import settings_of
 from rostra.agent.registration.registered import LocalService
+from rostra.agent.views.virtual_ips import VirtualIps
 from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Setting, Traffic
 from rostra.connect_proxy.snapshot import UPSTREAMS_MAX, Address, ProxySnapshot
 from rostra.mesh import gateways, proxy_config
@@ -64,7 +65,7 @@ from rostra.mesh.support import (
     ENVOY_SIDECARS,
     SIDECARS,
 )
-from rostra.mesh.virtual import OUTBOUND_PORT, virtual_address
+from rostra.mesh.virtual import OUTBOUND_PORT
 from rostra.server.state.discovery.catalog import BARE_SERVICE_NAMES
 from rostra.server.state.engine.rows import IntentionRow, read_row
 from rostra.server.state.mesh.authority import Holder
@@ -392,8 +393,13 @@ class EnvoyProxy(FollowedProxy):
         allowed = [name for name in known.values() if decide(own, name, rules, self._owner.default_allow).allowed]
         destinations = linked_destinations(watched)
         is_closed = "MeshDestinationsOnly" in self._own.entries.get(("mesh", "mesh"), {}).get("TransparentProxy", {})
-        for name in sorted(destinations_in(watched).keys() - destinations.keys()):
-            if not is_closed and not decide(own, name, rules, self._owner.default_allow).allowed:
+        for name, destination in destinations_in(watched).items():
+            if is_closed or name in destinations:
+                continue
+            is_allowed, winner = decide(own, name, rules, self._owner.default_allow)
+            if not is_allowed and winner and winner.destination != "*":
+                destinations[name] = destination  # without a gateway, its upstream has no endpoint
+            elif not is_allowed:
                 self._warn(f"the deny of calls to {name} has no effect: list it in a terminating gateway")
         allowed = list({name.lower(): name for name in (*allowed, *destinations)}.values())  # gateways deny these
         known |= {name.lower(): name for name in destinations}
@@ -401,9 +407,13 @@ class EnvoyProxy(FollowedProxy):
         named = {one["destination_name"].lower() for one in local}
         more = tuple({"destination_name": name} for name in self._few(allowed) if name.lower() not in named)
         found = [*upstreams, *with_defaults(proxy | {"upstreams": more}, watched)["upstreams"]]
-        taken = Counter(map(virtual_address, listed | named | known.keys()))
+        ips = VirtualIps(listed | named | known.keys())
+        addresses = {
+            name: ips.address_of(name, watched.rows) for name in {one["destination_name"].lower() for one in found}
+        }
+        taken = Counter(addresses.values())
         for i, one in enumerate(found):
-            if taken[address := virtual_address(one["destination_name"])] > 1:
+            if taken[address := addresses[one["destination_name"].lower()]] > 1:  # a spare address collides too
                 self._warn(f"{one['destination_name']} shares {address} with another service: rename one")
             elif one.get("datacenter") in (None, self._owner.datacenter):
                 found[i] = one | {"virtual": address}

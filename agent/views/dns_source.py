@@ -29,10 +29,10 @@ from rostra.agent.views.peers import of_peer
 from rostra.agent.views.prepared_query import chooser, definitions_in, failover_order
 from rostra.agent.views.tag_holds import seen_by
 from rostra.agent.views.translate import tagged_addresses, wan_address, wan_service
+from rostra.agent.views.virtual_ips import VirtualIps
 from rostra.dns.answer import DnsConfig
 from rostra.dns.message import Subnet
 from rostra.dns.source import AddressesView, Instance, LiveRows, Node, PreparedQuery, QueriesView
-from rostra.mesh.virtual import virtual_address
 from rostra.server.state.discovery.catalog import BARE_SERVICE_NAMES, Nodes, ServiceAddresses
 from rostra.server.state.discovery.coordinate import Coordinates
 from rostra.server.state.discovery.health import ConnectInstances, ServiceInstances
@@ -122,6 +122,7 @@ class CatalogSource:
         self._token = token
         self._names = self._watch(BARE_SERVICE_NAMES)
         self._spelling = _Spelling(self._names)
+        self._virtual_ips = -1, VirtualIps(())  # with the version of the names
         self._nodes: _Nodes | None = None
         self._removers = [self._names.on_change(_nothing)]  # a listener keeps the watch from expiring
 
@@ -226,7 +227,15 @@ class CatalogSource:
             row = defaults.rows.get(("service-defaults", name))
             if row is None or "Destination" not in read_row(ConfigEntryRow, row).entry:
                 return b""
-        return pack_address(virtual_address(name))
+            ips = VirtualIps([*map(str, self._names.rows), name])
+        else:
+            if self._virtual_ips[0] != self._names.version:
+                self._virtual_ips = self._names.version, VirtualIps(map(str, self._names.rows))
+            ips = self._virtual_ips[1]
+        for live in map(self._watch, ips.queries(name)):
+            if not live.is_ready and live.error is None and self._names.is_current:
+                return _Watched(live)
+        return pack_address(ips.address_of(name, lambda query: self._watch(query).rows))
 
     def _of_mesh(self, name: str, query: Query[object]) -> _Service | None:
         if not (self._is_listed(name) or self._may_exist(name)):

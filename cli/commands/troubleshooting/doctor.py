@@ -19,6 +19,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.service_mesh.proxy import proxies_of
 from rostra.cli.commands.shared.local_agent import CONFIG_DIR, is_address_of, load_tokens
 from rostra.cli.commands.shared.serving import refusals_in
+from rostra.cli.commands.troubleshooting.virtual_ips import address_collisions
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
 from rostra.cli.output import warn
@@ -438,6 +439,10 @@ def _with_entries(api: AgentStatus, client: Client) -> AgentStatus:
 
 def _with_proxies(api: AgentStatus, client: Client) -> AgentStatus:
     api = _with_entries(api, client)
+    if api.leader and api.conditions is not None:
+        with suppress(Failed):  # the check of the entries has reported it
+            collisions = ((found, remedy, False) for found, remedy in address_collisions(client))
+            api = api._replace(conditions=tuple(dict.fromkeys((*api.conditions, *collisions))))
     try:
         found = proxies_of(client)
         is_filtered = client.was_filtered
