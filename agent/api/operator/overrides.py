@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rostra.agent.api.connect.odd_names import refuse_odd_names
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
@@ -65,6 +66,7 @@ async def unblock_token(request: Request, agent: Agent) -> Response:
 
 async def add_deny(request: Request, agent: Agent) -> Response:
     """Adds a deny in this datacenter that wins over every intention. Returns false if it already existed."""
+    await refuse_odd_names(request, *_pair(request))
     return json_response(await agent.servers.write(AddLocalDeny(*_pair(request)), caller=request.caller))
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from typing import Any
 
-from rostra.acl.intention import list_warnings
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.host_denies import WITHOUT_SERVERS
@@ -87,7 +86,6 @@ def _block(call: Call) -> None:
     with failing("Error blocking"), without_servers(WITHOUT_SERVERS):
         is_new = call.client.decoded(call.client.put(where, None, query))
     say(f"{what} {'is now' if is_new else 'was already'} blocked in this datacenter only.")
-    warn(*list_warnings(*call.args))
 
 
 def _unblock(call: Call) -> None:

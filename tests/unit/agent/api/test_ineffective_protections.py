@@ -219,3 +219,9 @@ async def test_authorization_that_a_gateway_would_skip_is_refused_in_either_orde
     first, second = (gateway, defaults(GRPC))[::order]
     assert (await api.put("/v1/config", first)).json is True
     assert words in (await api.put("/v1/config", second)).text
+
+
+async def test_local_deny_of_a_list_is_refused(api):
+    reply = await api.put("/v1/operator/overrides/intention?source=web,batch&destination=db")
+    assert reply.status == 400
+    assert 'one for "web"' in reply.text

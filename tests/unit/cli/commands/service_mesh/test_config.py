@@ -216,8 +216,8 @@ def test_kubernetes_resource_is_refused_by_name(rostra_cli, tmp_path):
 @pytest.mark.parametrize(
     "padded",
     [
-        intentions("db", **{"batch ": "deny"}),
-        intentions("batch ", web="deny"),
+        intentions("db", **{"batch ": "allow"}),
+        intentions("batch ", web="allow"),
         entry("service-resolver", "db", Redirect={"Service": "batch "}),
     ],
 )
@@ -228,12 +228,12 @@ def test_name_with_surrounding_space_gets_a_warning(rostra_cli, tmp_path, padded
 
 
 @pytest.mark.parametrize("name", ["batch,cron", "['batch']"])
-def test_name_that_is_evidently_a_list_gets_a_warning(agent, rostra_cli, tmp_path, name):
+def test_name_that_is_evidently_a_list_gets_a_warning(rostra_cli, tmp_path, name):
     warning = "is one name, and matches none of its parts"
-    assert warning in rostra_cli("intention", "lint", files(tmp_path, intentions("db", **{name: "deny"}))).out
+    assert warning in rostra_cli("intention", "lint", files(tmp_path, intentions("db", **{name: "allow"}))).out
     assert warning in rostra_cli("config", "validate", str(tmp_path)).err
-    agent.on("PUT", "/v1/operator/overrides/intention", True)
-    assert warning in rostra_cli("link", "block", name, "db").err
+    files(tmp_path, intentions("db", **{name: "deny"}))
+    assert rostra_cli("config", "validate", str(tmp_path)).status == 1
 
 
 def test_lint_passes_query_parameters_and_headers_that_look_like_lists(rostra_cli, tmp_path):
