@@ -78,6 +78,8 @@ from typing import Any, NamedTuple
 #:    The barrier mode "lease".
 #:    `tags` and `held_for` of the health guard's losses.
 #: 12:
+#:    The `hash` of a token's block. `acl.delete-method` leaves none of the method's tokens, or is refused.
+#:    `check_revocations` and `revoked` in the RPC methods of a restore.
 LEVEL = 12
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

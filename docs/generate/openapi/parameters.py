@@ -8,7 +8,7 @@ from __future__ import annotations
 from docs.generate.openapi.schemas import BOOLEAN, DURATION, STRING, UNSIGNED, Json, array_of, each
 from rostra.wire.conventions.serving import MESH_SELECTIONS
 
-#: A parameter that takes effect whenever it is present, even as `=false`.
+#: A switch that is turned off by omitting it. Reads ignore its value, as in Consul.
 PRESENT = {"type": "boolean", "const": True}
 
 
