@@ -21,13 +21,13 @@ from rostra.server.leader.revocation import revoke_node
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import REPLICA, voters
 from rostra.server.state.discovery.catalog import SERF_HEALTH, Deregister, Register
-from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.key_value.lock import member_of
 from rostra.server.state.membership.cluster import ForgetNode, SetMemberStatus
 from rostra.server.state.membership.departure import RemoveMember
 from rostra.server.state.membership.failure import FailNode, serf_health
 from rostra.server.state.membership.join_token import RevokeJoinToken
+from rostra.server.state.transfer.migration import FINAL, phase_of
 from rostra.wire.conventions.lock_timing import RESTART_LEASE_S, WIND_DOWN_S
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.methods import Done
@@ -66,12 +66,23 @@ def is_unused(member: MemberRow) -> bool:
     return member.role == "client" and not member.voter and not member.anchors
 
 
-def is_only_in_consul(tables: Lookups, member: MemberRow) -> bool:
-    """Return whether a migration copies a member's node from Consul, with its health, until its agent first runs."""
+def is_only_in_consul(node: ServerNode, member: MemberRow) -> bool:
+    """Return whether a migration copies a member's node from Consul with its health, because its agent does not run.
+
+    Once the migration is final, a host that is not attached may be retired. After the cut-over, a failed node's own
+    sessions must end before Consul's check may pass again.
+    """
+    tables = node.tables
     migration = tables.migration.get("")
     name = member.name.lower()
-    is_copied = migration is not None and name in migration.agents and name not in tables.attached_hosts.rows
-    return is_copied and is_unused(member)
+    if migration is None or name not in migration.agents or name in tables.attached_hosts.rows:
+        return False
+    if is_unused(member):
+        return True
+    if member.status != "failed" or migration.phase == FINAL:
+        return False
+    check = tables.node_name(member.name), SERF_HEALTH.lower()
+    return phase_of(tables).is_consul_home or not node.store.try_read(lambda state: state.sessions_by_check.get(check))
 
 
 class NodeHealth:
@@ -343,6 +354,8 @@ class NodeHealth:
         was_server = member.role == "server" and not member.voter  # heard or not, it has left
         if self._liveness.silence_s(member, now) < BACK_S and not was_server:
             return member, partial(self._mark, member, "alive")
+        if is_only_in_consul(self._node, member) and member.status == "failed" and not self._has_server_service(member):
+            return None
         if member.status == "failed" and self._passes(member):  # leadership was lost between the writes of `_mark`
             return member, partial(self._register, member, False)
         if self._is_partly_removed(member):
@@ -383,6 +396,10 @@ class NodeHealth:
             and self._passes(member)
             and (member.role != "server" or self._is_listed(name, member))
         )
+
+    def _has_server_service(self, member: MemberRow) -> bool:
+        tables = self._node.store.tables
+        return member.role == "server" and (tables.node_name(member.name), "consul") in tables.services.rows
 
     def _is_listed(self, name: str, member: MemberRow) -> bool:
         """Return whether the catalog has this server's `consul` service with the current port and metadata.
@@ -462,11 +479,13 @@ class NodeHealth:
     async def _mark(self, member: MemberRow, status: str) -> None:
         await self._node.own_write(SetMemberStatus(name=member.name, status=status, key_hash=member.key_hash), hold_s=2)
         if not self._is_leaving(member.name):
-            await self._register(member, status == "alive")
+            await self._register(member._replace(status=status), status == "alive")
 
     async def _register(self, member: MemberRow, alive: bool) -> None:
         tables = self._node.store.tables
-        if is_only_in_consul(tables, member):
+        if is_only_in_consul(self._node, member):
+            if self._has_server_service(member):  # no check would show that this instance has failed
+                await self._node.own_write(Deregister(member.name, service_id="consul"), hold_s=2)
             return
         if not alive and keeps_sessions(self._node) and self._passes(member):
             await self._node.own_write(FailNode(member.name), hold_s=2)
@@ -499,7 +518,7 @@ class NodeHealth:
 
     async def _forget_unused(self, failed: list[MemberRow], now: float) -> None:
         """Remove names that were enrolled but never used, so that no operator has to force-leave them."""
-        unused = {m.key_hash: m for m in failed if not is_only_in_consul(self._node.store.tables, m)}
+        unused = {m.key_hash: m for m in failed if not is_only_in_consul(self._node, m)}
         self._unused_since = {key: self._unused_since.get(key, now) for key in unused}
         due = [unused[key] for key, since in self._unused_since.items() if now - since > UNUSED_S]
         await self._change_all([(member, partial(self._forget, member)) for member in due[:FORGOTTEN_AT_ONCE]])

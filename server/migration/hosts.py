@@ -35,9 +35,8 @@ class Hosts:
         self._reported.set()
 
     def members(self) -> set[str]:
-        tables = self._node.tables
-        rows = tables.members.rows.values()
-        return {row.name.lower() for row in rows if row.status != "left" and not is_only_in_consul(tables, row)}
+        rows = self._node.tables.members.rows.values()
+        return {row.name.lower() for row in rows if row.status != "left" and not is_only_in_consul(self._node, row)}
 
     async def forget_departed(self) -> None:
         members = self.members()
@@ -67,7 +66,7 @@ class Hosts:
         return sorted(name for name in {*self._writer.row.agents, *attached} if not attached.get(name))
 
     def consul_only(self) -> list[str]:
-        """Return the hosts that have no Rostra agent, as of the last successful read from Consul."""
+        """Return the hosts that run no Rostra agent, as of the last successful read from Consul."""
         return sorted(set(self._writer.row.agents) - self.members())
 
     def not_fronted(self) -> Iterator[str]:

@@ -12,7 +12,7 @@ import pytest
 from tests.support.migration.host import HOST, MANAGEMENT, OF_CACHE, OF_ROSTRA, Host, ask, ask_consul
 from tests.support.migration.host import namespace as namespace
 from tests.support.migration.live import log_in
-from tests.support.processes import Processes, eventually
+from tests.support.processes import Agent, Process, Processes, eventually
 from tests.support.real_consul import CONSUL, Asked, needs_consul
 
 pytestmark = [pytest.mark.long, pytest.mark.e2e, needs_consul]
@@ -75,8 +75,47 @@ def test_host_with_only_consul_blocks_retire(namespace: None, processes: Process
     eventually("nothing blocks it", lambda: host.migrate("retire", *flags, "-preview"), 30, 0.5)
 
 
-def _start_old_image(host: Host) -> Path:
-    """Start a host with only Consul, and return its configuration file."""
+@pytest.mark.parametrize("home", ["consul", "rostra"])
+def test_unattached_host_follows_consul_while_its_rostra_agent_is_down(
+    namespace: None, processes: Processes, tmp_path: Path, home: str
+) -> None:
+    def is_passing() -> bool:
+        return bool(host.ask("/v1/health/service/shop?passing"))
+
+    def is_alive() -> bool:
+        return any(one["Name"] == "new" and one["Status"] == 1 for one in host.ask("/v1/agent/members"))
+
+    host = Host(processes, tmp_path)
+    ask("PUT", "/v1/acl/token", {"SecretID": OF_CACHE, "Policies": [{"Name": "global-management"}]})
+    ask("PUT", "/v1/agent/check/pass/disk?note=synced")
+    host.migrate("follow", *host.source)
+    if home == "rostra":
+        eventually("the host is fronted", lambda: host.migrate("front", *host.source, *host.files), 30, 0.5)
+        move(host, "cut-over")
+    _, consul = _start_old_image(host)
+    eventually("the service is copied", is_passing, 30)
+    agent = _start_rostra(host)
+
+    agent.process.kill_tree()
+    seen = []
+    eventually("the member has failed", lambda: seen.append(is_passing()) or not is_alive(), 60)
+
+    assert all(seen)
+    ask("PUT", "/v1/agent/check/fail/service:shop", port=NEW_PORT)
+    eventually("the failed check is copied", lambda: not is_passing(), 30)
+    ask("PUT", "/v1/agent/check/pass/service:shop", port=NEW_PORT)
+    eventually("the passing check is copied", is_passing, 30)
+    processes.restart(agent)
+    eventually("the member is back", lambda: is_alive() and host.ask("/v1/catalog/node/new")["Node"]["ID"], 60)
+    assert is_passing()
+    agent.process.kill_tree()
+    eventually("the member has failed again", lambda: not is_alive(), 60)
+    consul.kill_tree()
+    eventually("Consul's own failure is copied", lambda: not is_passing(), 60)
+
+
+def _start_old_image(host: Host) -> tuple[Path, Process]:
+    """Start a host with only Consul. Return its configuration file and its agent."""
     config = {
         "acl": ACL | {"tokens": {"agent": MANAGEMENT}},
         "data_dir": str(host.directory / "new"),
@@ -86,20 +125,26 @@ def _start_old_image(host: Host) -> Path:
     }
     file = host.directory / "new.json"
     file.write_text(json.dumps(config))
-    host.processes.start([CONSUL, "agent", "-node=new", f"-bind={NEW_HOST}", f"-join={HOST}", f"-config-file={file}"])
-    return file
+    flags = ["-node=new", f"-bind={NEW_HOST}", f"-join={HOST}", f"-config-file={file}"]
+    return file, host.processes.start([CONSUL, "agent", *flags])
 
 
-def _add_host(host: Host) -> None:
-    """Start a host from the old image. Then give it a Rostra agent, and attach it."""
-    file = _start_old_image(host)
-    created = eventually("the service is copied", lambda: ask("GET", "/v1/catalog/service/shop"), 30)[0]["CreateIndex"]
-
+def _start_rostra(host: Host) -> Agent:
+    """Give the host from the old image a Rostra agent."""
     join_token = host.agent.rostra("join-token", "create", f"-token={OF_ROSTRA}").out.strip()
     own = host.directory / "new-rostra.json"
     own.write_text(json.dumps({"acl": ACL, "join_token": join_token}))
     agent = host.processes.agent("new", f"-config-file={own}", host=NEW_HOST, data_dir=host.processes.directory / "new")
     eventually("the agent may not remove the copy", lambda: "are copied from Consul" in agent.process.log, 60)
+    return agent
+
+
+def _add_host(host: Host) -> None:
+    """Start a host from the old image. Then give it a Rostra agent, and attach it."""
+    file, _ = _start_old_image(host)
+    created = eventually("the service is copied", lambda: ask("GET", "/v1/catalog/service/shop"), 30)[0]["CreateIndex"]
+
+    agent = _start_rostra(host)
     flags = [f"-from={HOST}:{NEW_PORT}", host.source[1], f"-from-config={file}", f"-token={OF_ROSTRA}"]
     done = agent.rostra("migrate", "attach", *flags)
     assert done.status == 0, done
