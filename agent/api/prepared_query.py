@@ -3,6 +3,8 @@
 Queries are executed on the agent, using the same cached instances as other reads of the service. Instances are shuffled
 unless the query or the caller asks for `near`. If the query selects no instance, the agent reads the datacenters of
 its `Failover` in turn, and returns the first that has one.
+
+Agents never receive a query's `Token`, so every query runs with its caller's token. With ACLs, a new one is refused.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import re
 from itertools import zip_longest
 from typing import Any, NamedTuple
 
-from rostra.agent.api.copied import new_id
+from rostra.agent.api.copied import is_copy, new_id
 from rostra.agent.cluster.caching.row_set import Rendering, RowSet
 from rostra.agent.cluster.interface import Barrier, Key, Row
 from rostra.agent.context import Agent
@@ -37,6 +39,7 @@ from rostra.dns.name import PEER
 from rostra.mesh.fields import Many, Table
 from rostra.runtime.concurrency.slices import by_rank
 from rostra.runtime.parsing.flags import BOOLEANS
+from rostra.server.state.access.acl import HIDDEN
 from rostra.server.state.discovery.catalog import Nodes
 from rostra.server.state.discovery.health import ConnectInstances, ServiceInstances
 from rostra.server.state.discovery.prepared_query import DeleteQuery, Queries, QueriesToRun, QueryRow, SetQuery
@@ -88,6 +91,8 @@ async def create(request: Request, agent: Agent) -> Response:
     if body.get("id"):
         raise HttpError(500, "ID must be empty when creating a new prepared query")
     command = SetQuery(new_id(request), _checked(body))
+    if _has_ineffective_token(request, agent, command):
+        raise _token_refusal(command)
     return json_response({"ID": await write(agent.servers, command, request.caller)})
 
 
@@ -95,7 +100,12 @@ async def update(request: Request, agent: Agent) -> Response:
     """Replaces a prepared query."""
     query_id = _id(request, "Prepared Query lookup failed: ")
     body = read_body(request, _QUERY, empty=True, by=_given)
-    await write(agent.servers, SetQuery(query_id, _checked(body), exists=True), request.caller)
+    command = SetQuery(query_id, _checked(body), exists=True)
+    if _has_ineffective_token(request, agent, command) and command.query["token"] != HIDDEN:
+        stored = (await request.reads.rows(Queries(only=query_id))).rows.get(query_id)
+        if stored is not None and not read_row(QueryRow, stored).token:  # else a tool repeats its stored definition
+            raise _token_refusal(command)
+    await write(agent.servers, command, request.caller)
     return Response()
 
 
@@ -107,6 +117,21 @@ async def delete(request: Request, agent: Agent) -> Response:
 
 def _id(request: Request, during: str) -> str:
     return checked_uuid(request.params["query"], f"{during}failed prepared query lookup")
+
+
+def _has_ineffective_token(request: Request, agent: Agent, command: SetQuery) -> bool:
+    return "token" in command.query and agent.authorize is not None and not is_copy(request)
+
+
+def _token_refusal(command: SetQuery) -> HttpError:
+    service = str(command.query["service"])
+    rule = 'service_prefix ""' if "${" in service else f"service {dump_json(service).decode()}"
+    return HttpError(
+        400,
+        "Invalid prepared query: Token would have no effect, because a query runs with its caller's token. Remove it,"
+        f' and give the callers and the DNS token these rules: {rule} {{ policy = "read" }}'
+        ' node_prefix "" { policy = "read" }',
+    )
 
 
 def _given(table: Table, raw: object, *, unread: list[str]) -> dict[str, object]:

@@ -32,12 +32,23 @@ class Survey(NamedTuple):
 
 
 def survey(source: Client) -> Survey:
-    """Return the objects that Rostra would refuse, and notes on what stops only a live migration. Raises Failed."""
+    """Return the objects that Rostra would refuse, and notes on other obstacles. Raises Failed."""
     if may_miss(source):
         return Survey([], ["the cluster's objects were not checked: that needs a token with global-management"])
     refused = [*unsupported(source), *_entries(source), *_policies(source), *_grants(source), *_methods(source)]
     refused += [f"key {key}: its name is not UTF-8" for key in Keys(source, source).listed(source) if "\ufffd" in key]
-    return Survey([f"Rostra cannot take over {line}" for line in refused], list(_live_obstacles(source)))
+    return Survey(
+        [f"Rostra cannot take over {line}" for line in refused], [*query_tokens(source), *_live_obstacles(source)]
+    )
+
+
+def query_tokens(source: Client) -> Iterator[str]:
+    """Yield a note if prepared queries rely on a token of their own."""
+    if names := [row["Name"] or row["ID"] for row in source.get(path("query")) or () if row["Token"]]:
+        yield (
+            f"these prepared queries have a Token, and Rostra runs them with the caller's token: {first_names(names)}."
+            " With ACLs, first let the callers' tokens and the DNS token read their services and nodes"
+        )
 
 
 def _entries(source: Client) -> Iterator[str]:
