@@ -18,7 +18,7 @@ from rostra.cli.migration.host.consul_host import ConsulHost
 from rostra.cli.migration.host.migrate_drain import close_direct_connections, direct_connections, require_closable
 from rostra.cli.migration.host.migrate_grpc import GRPC
 from rostra.cli.migration.host.migrate_host import settings_only
-from rostra.cli.migration.host.migrate_host_rules import warn_of_rules_to_consul, warn_of_rules_to_front
+from rostra.cli.migration.host.migrate_host_rules import rules_to_consul, rules_to_front
 from rostra.cli.migration.host.migrate_own_ports import require_usual_ports
 from rostra.cli.migration.host.migrate_steps import (
     AS_ROOT,
@@ -127,7 +127,7 @@ def _front(call: Call) -> int:
     if any(port.front and not ipaddress.ip_address(port.host).is_loopback for port in ports):
         note("Note: this host's firewall sees Rostra's ports instead of Consul's, so it needs the same rules for both")
     ports = needing_redirect(status, ports)
-    warn_of_rules_to_consul(ports)
+    warn(*rules_to_consul(ports))
     if call["preview"]:
         count = len(direct_connections(ports))
         say(f"These ports would be redirected, and {count} open connections to Consul closed. {UNCHANGED}")
@@ -169,7 +169,7 @@ def _unfront(call: Call, status: Json) -> int:
     network.redirect([])
     if status["Attached"]:
         run_step(call, "release")
-        warn_of_rules_to_front([Port(*port) for port in status["Ports"]])
+        warn(*rules_to_front([Port(*port) for port in status["Ports"]]))
     if status.get("Redirected") or call["force"]:
         say("Clients reach Consul's agent directly. Each open connection moves after its next response.")
     else:

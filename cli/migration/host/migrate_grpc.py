@@ -12,7 +12,7 @@ from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.firewall import migrate_redirect as network
 from rostra.cli.migration.host.migrate_drain import close_direct_connections
-from rostra.cli.migration.host.migrate_host_rules import warn_of_rules_to_consul, warn_of_rules_to_front
+from rostra.cli.migration.host.migrate_host_rules import rules_to_consul, rules_to_front
 from rostra.cli.migration.host.migrate_steps import AS_ROOT, PREVIEW, UNCHANGED, host_status, needing_redirect, run_step
 from rostra.cli.output import say, warn
 from rostra.runtime.migration.front import MOVE_PROXIES, Port, is_grpc_moved, with_grpc
@@ -56,11 +56,11 @@ def _grpc(call: Call) -> None:
         if status["Final"]:
             raise Failed("the migration is final, so Consul's catalog is no longer complete")
         _require_no_envoy({port.front for port in moved if port.is_grpc}, "Rostra")
-        warn_of_rules_to_front([port for port in moved if port.is_grpc])
+        warn(*rules_to_front([port for port in moved if port.is_grpc]))
     else:
         run_step(call, "check-grpc")
         _require_no_envoy({port.of_consul for port in moved if port.is_grpc}, "Consul")
-        warn_of_rules_to_consul([port for port in moved if port.is_grpc])
+        warn(*rules_to_consul([port for port in moved if port.is_grpc]))
     numbers = ", ".join(sorted({str(port.of_consul) for port in moved if port.is_grpc}))
     agent = "Consul's agent" if call["undo"] else "Rostra's agent"
     if not numbers:

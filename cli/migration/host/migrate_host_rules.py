@@ -30,20 +30,20 @@ _TARGET = re.compile(
 )
 
 
-def warn_of_rules_to_consul(ports: Sequence[Port]) -> None:
-    """Name the rules whose clients still reach Consul although these ports are redirected."""
+def rules_to_consul(ports: Sequence[Port]) -> Iterator[str]:
+    """Describe the rules whose clients still reach Consul although these ports are redirected."""
     for rule, port in _rules_to({port: port.of_consul for port in ports if port.front}):
-        warn(
+        yield (
             f"{rule} bypasses Rostra's redirect, so its clients keep using Consul. Once the port is"
             f" redirected, change the rule's target to port {port.front}"
             + ("" if port.is_grpc else ", or keep the rule and run `rostra migrate own-ports`")
         )
 
 
-def warn_of_rules_to_front(ports: Sequence[Port]) -> None:
-    """Name the rules that depend on a front port, which is no longer needed."""
+def rules_to_front(ports: Sequence[Port]) -> Iterator[str]:
+    """Describe the rules that depend on a front port, which is no longer needed."""
     for rule, port in _rules_to({port: port.front for port in ports if port.front}):
-        warn(f"{rule} leads to a port that will close: change its target to port {port.of_consul} now")
+        yield f"{rule} leads to a port that will close: change its target to port {port.of_consul} now"
 
 
 def _rules_to(numbers: dict[Port, int]) -> Iterator[tuple[str, Port]]:

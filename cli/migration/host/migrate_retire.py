@@ -12,7 +12,7 @@ from rostra.cli.migration.host.consul_agent import write
 from rostra.cli.migration.host.consul_registrations import register
 from rostra.cli.migration.host.migrate_grpc import require_moved_proxies
 from rostra.cli.migration.host.migrate_host import HostPlan, plan_host
-from rostra.cli.migration.host.migrate_host_rules import warn_of_rules_to_consul, warn_of_rules_to_front
+from rostra.cli.migration.host.migrate_host_rules import rules_to_consul, rules_to_front
 from rostra.cli.migration.host.migrate_steps import (
     AS_ROOT,
     PREVIEW,
@@ -51,7 +51,6 @@ def _retire(call: Call) -> None:
     if not status["Retired"]:
         _rehearse(call, source, status)
     if call["preview"]:
-        warn_of_rules_to_consul(needing_redirect(status, ports))
         say(f"Consul's agent would leave its cluster and stop, and Rostra's would take its ports. {UNCHANGED}")
         return
     if not status["Retired"]:
@@ -67,8 +66,9 @@ def _retire(call: Call) -> None:
     network.redirect([])
     run_step(call, "end")
     network.remove_table(ports)
-    warn_of_rules_to_front(ports)
     say(f"Retired: Rostra's agent has Consul's ports. From its next restart it has only those, as {ports_file} says.")
+    if rules := list(rules_to_front(ports)):  # before now, their clients would have reached Consul
+        raise Failed("; ".join(rules))
 
 
 def _plan(call: Call, source: Client) -> HostPlan:
@@ -84,6 +84,8 @@ def _rehearse(call: Call, source: Client, status: Json) -> None:
     consul_settings(source)
     plan = _plan(call, source)
     differences = [*plan.differences, *(_consul_only_hosts(call) if status["Final"] else ())]
+    if call["preview"] and not status["Final"]:  # their clients would lose each other host that is retired
+        differences += rules_to_consul(needing_redirect(status, [Port(*port) for port in status["Ports"]]))
     for line in (*plan.notes, *(f"Difference: {one}" for one in differences)):
         note(line)
     if differences and not call["force"]:

@@ -282,12 +282,37 @@ def test_names_that_consul_hides_stay_hidden(following: Host) -> None:
     assert is_hidden()
 
 
+def set_rules(*rules: str) -> None:
+    chain = f"chain c {{ type nat hook output priority -100; {'; '.join(rules)}; }}"
+    assert not run(["nft", f"add table inet own; delete table inet own; table inet own {{ {chain}; }}"]).err
+
+
+@pytest.mark.long
+def test_retire_fails_for_a_rule_whose_clients_would_lose_hosts_or_their_port(following: Host) -> None:
+    host = following
+    flags = [*host.source, *host.files]
+    host.migrate("front", *flags)
+    set_rules("udp dport 53 redirect to :8600")
+
+    preview = host.attempt("retire", *flags, "-preview")
+
+    assert preview.status == 1
+    assert "bypasses Rostra's redirect" in preview.err
+    host.migrate("retire", *flags, "-preview", "-force")
+    set_rules("udp dport 53 redirect to :28502")
+    host.migrate("retire", *flags, "-preview")
+    for step in ("cut-over", "finalize"):
+        eventually(step, lambda step=step: host.migrate(step), 60, 0.5)
+
+    retired = host.attempt("retire", *flags)
+
+    assert "Retired:" in retired.out
+    assert retired.status == 1
+    assert "change its target to port 8600 now" in retired.err
+
+
 @pytest.mark.long
 def test_front_names_the_hosts_rules_that_bypass_it(following: Host) -> None:
-    def set_rules(*rules: str) -> None:
-        chain = f"chain c {{ type nat hook output priority -100; {'; '.join(rules)}; }}"
-        assert not run(["nft", f"add table inet own; delete table inet own; table inet own {{ {chain}; }}"]).err
-
     def named(*words: str) -> list[str]:
         done = following.attempt("front", *words)
         assert done.status == 0, done
