@@ -46,7 +46,8 @@ def lost_protections_of(service: str, find: Find, sidecars: Sequence[Json], term
         found |= _behind_hatches(service, proxy, protective)
     protocol, source = protocol_of(service, find)
     if any(map(_is_tcp, proxies)) if proxies else source and protocol not in HTTP_PROTOCOLS:
-        found |= {_needs_http(one, service, _SET_PROTOCOL) for one in closing if one.listeners == INBOUND}
+        inbound = (one for one in closing if one.listeners == INBOUND and (proxies or not one.is_default))
+        found |= {_needs_http(one, service, _SET_PROTOCOL) for one in inbound}
         if defaults.get("RateLimits", {}).get("InstanceLevel") or find(("rate-limit", service.lower())):
             found.add(f"the rate limit of {service} needs HTTP, but {service} uses tcp: {_SET_PROTOCOL}")
     for upstream in (one for proxy in proxies for one in proxy.get("upstreams", ()) if _is_tcp(one)):

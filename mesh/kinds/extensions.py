@@ -203,11 +203,13 @@ class Extension(NamedTuple):
     def closes_tcp(self) -> bool:
         """Whether a TCP listener must serve nobody, because it cannot run this extension.
 
-        An extension that is not `Required` is skipped if it also covers other listeners, which may use HTTP.
+        An extension that covers many listeners may be meant only for those with HTTP. A script always is, because it
+        needs `Required` to fail closed. Authorization is, unless it has `Required`.
         """
-        needs_http = "GrpcService" not in self.arguments.get("Config", ())
+        if "GrpcService" in self.arguments.get("Config", ()):
+            return False
         is_of_one_listener = self.listeners == INBOUND and not self.is_default
-        return needs_http and (self.is_required or (self.fails_closed and is_of_one_listener))
+        return self.is_protective if is_of_one_listener else self.is_required and self.name == EXT_AUTHZ
 
     @property
     def label(self) -> str:
@@ -353,7 +355,7 @@ _EXTENSION = Table(
         SWITCH,
         "Refuse the entry if the extension is invalid, and fail closed if its script cannot run. "
         "`builtin/ext-authz` behaves so in either case. "
-        "[TCP listeners](envoy-extensions.md#tcp-listeners) close if they cannot run a required extension.",
+        "[TCP listeners](envoy-extensions.md#tcp-listeners) can close if an extension needs HTTP.",
     ),
     Subfield("Arguments", Opaque(), "[Settings of the extension](envoy-extensions.md)."),
     Field("ConsulVersion", TEXT, "Only with these versions.", support=_ANY_VERSION),

@@ -182,9 +182,15 @@ async def test_authorization_is_refused_for_a_listener_that_an_escape_hatch_repl
     assert (await api.put("/v1/config", defaults(SCRIPT))).json is True
 
 
-async def test_default_authorization_without_required_may_skip_tcp_services(api):
+@pytest.mark.parametrize("extension", [AUTHZ, SCRIPT | {"Required": True}])
+async def test_default_for_all_http_listeners_may_skip_tcp_services(api, extension):
     with_sidecar(api)
-    assert (await api.put("/v1/config", general(AUTHZ))).json is True
+    assert (await api.put("/v1/config", general(extension))).json is True
+
+
+async def test_required_default_ignores_a_tcp_service_without_a_sidecar(api):
+    api.servers.apply(ChangeEntries((defaults(Protocol="tcp"),)))
+    assert (await api.put("/v1/config", general(REQUIRED))).json is True
 
 
 @pytest.mark.parametrize("given", [defaults(REQUIRED), LIMIT])
