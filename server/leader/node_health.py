@@ -18,6 +18,7 @@ from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.leader.failed_sessions import keeps_sessions
 from rostra.server.leader.failure_detector import BACK_S, GRACE_S, PARTING_S, FailureDetector, Node, Round
 from rostra.server.leader.revocation import revoke_node
+from rostra.server.node.home import hides_failure
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import REPLICA, voters
 from rostra.server.state.discovery.catalog import SERF_HEALTH, Deregister, Register
@@ -27,7 +28,6 @@ from rostra.server.state.membership.cluster import ForgetNode, SetMemberStatus
 from rostra.server.state.membership.departure import RemoveMember
 from rostra.server.state.membership.failure import FailNode, serf_health
 from rostra.server.state.membership.join_token import RevokeJoinToken
-from rostra.server.state.transfer.migration import FINAL, phase_of
 from rostra.wire.conventions.lock_timing import RESTART_LEASE_S, WIND_DOWN_S
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.methods import Done
@@ -67,22 +67,13 @@ def is_unused(member: MemberRow) -> bool:
 
 
 def is_only_in_consul(node: ServerNode, member: MemberRow) -> bool:
-    """Return whether a migration copies a member's node from Consul with its health, because its agent does not run.
-
-    Once the migration is final, a host that is not attached may be retired. After the cut-over, a failed node's own
-    sessions must end before Consul's check may pass again.
-    """
+    """Return whether a migration copies a member's node from Consul with its health, since no agent runs."""
     tables = node.tables
     migration = tables.migration.get("")
     name = member.name.lower()
     if migration is None or name not in migration.agents or name in tables.attached_hosts.rows:
         return False
-    if is_unused(member):
-        return True
-    if member.status != "failed" or migration.phase == FINAL:
-        return False
-    check = tables.node_name(member.name), SERF_HEALTH.lower()
-    return phase_of(tables).is_consul_home or not node.store.try_read(lambda state: state.sessions_by_check.get(check))
+    return is_unused(member) or (member.status == "failed" and hides_failure(node.store, member.name))
 
 
 class NodeHealth:

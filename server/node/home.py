@@ -1,13 +1,14 @@
-"""Refuses the writes that belong to Consul while it is the home of a live migration."""
+"""Decides which writes and which nodes' health belong to Consul during a live migration."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from rostra.server.state.access.acl import SetToken
-from rostra.server.state.discovery.catalog import Deregister, Register
+from rostra.server.state.discovery.catalog import SERF_HEALTH, Deregister, Register
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.history.undo import UndoWrite
+from rostra.server.state.store import StoreLookups
 from rostra.server.state.tables import Tables
 from rostra.server.state.transfer.migration import FINAL, current_migration, phase_of
 from rostra.wire.errors import Conflict
@@ -43,6 +44,18 @@ def check_home(tables: Tables, command: Any, *, is_of_client: bool, is_of_copier
         "this cluster follows Consul, which is the home of this data: send the write to Consul's port."
         " See `rostra migrate status`"
     )
+
+
+def hides_failure(store: StoreLookups, node: str) -> bool:
+    """Return whether a host that is not attached keeps Consul's health although its Rostra agent has failed.
+
+    Once the migration is final, the host may be retired. After the cut-over, its sessions in Rostra must first end.
+    """
+    phase = phase_of(store.tables)
+    if phase.phase == FINAL:
+        return False
+    check = store.tables.node_name(node), SERF_HEALTH.lower()
+    return phase.is_consul_home or not store.try_read(lambda tables: tables.sessions_by_check.get(check))
 
 
 def _is_of_copied_node(tables: Lookups, command: Any) -> bool:
