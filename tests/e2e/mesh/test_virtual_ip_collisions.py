@@ -7,7 +7,7 @@ import pytest
 from rostra.mesh.virtual import virtual_address
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import eventually, free_port
-from tests.support.traffic import ONE_THREAD, needs_envoy, write
+from tests.support.traffic import ONE_THREAD, needs_envoy, status, write
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, needs_envoy]
 #: The first comes later in the alphabet.
@@ -23,6 +23,7 @@ def register(agent, name, **proxy):
 def with_transparent_caller(processes):
     agent = processes.dev("site", ONE_THREAD)
     register(agent, "web", Mode="transparent", TransparentProxy={"OutboundListenerPort": free_port("127.0.0.1")})
+    eventually("Envoy has its configuration", lambda: (status(agent, "web")["Envoy"] or {}).get("Current"), 30)
     return agent
 
 
