@@ -87,7 +87,7 @@ def _missing(found: LoadState, text: str) -> str:
         return ""
     setting_of = {_folded(key): name for name in RESTRICTIONS for key in SETTINGS[name].keys}
     setting_of[_folded("acl_datacenter")] = "acl_enabled"
-    missing = {}
+    missing: dict[str, None] = {}
     for key, value in _leaves(entries, ""):
         name = setting_of.get(_folded(key))
         if name and value and value != "allow" and not _is_decided(found, name, value):

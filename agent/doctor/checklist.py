@@ -35,7 +35,7 @@ def _exposed(addresses: Iterable[str], port: int) -> str:
 def _default_deny(config: Config, facts: Facts) -> Advice:
     if not config.acl_enabled or config.acl_default_policy != "deny":
         setting = _set('acl { enabled = true default_policy = "deny" }')
-        yield "this agent allows requests without a token", f"follow docs/operate/acl.md on all nodes: {setting}"
+        yield "this agent allows requests without a token", f"follow docs/operate/acl.md on the servers: {setting}"
     if config.default_intention_policy == "allow":
         setting = _set('default_intention_policy = "deny"')
         yield "calls without an intention are allowed", f"create intentions for all needed calls, then {setting}"

@@ -18,9 +18,11 @@ from typing import Any
 
 from rostra import __version__
 from rostra.agent.config import Config, ConfigErrors, load
+from rostra.agent.config.access import under_policy
 from rostra.agent.doctor import host, servers, startup
 from rostra.agent.doctor.facts import AgentStatus, Facts, Redirect
 from rostra.runtime.network.redirects import UNIT_DIR, WANTS, confirmed_tables, listed_table, loaded_rules
+from rostra.runtime.storage.stored_policy import read_policy
 from rostra.wire.errors import RostraError
 
 #: Timeout of one batch of concurrent probes.
@@ -42,13 +44,18 @@ def read_configuration(argv: Sequence[str]) -> tuple[Config | None, tuple[str, .
     it with those ports disabled, and describe the problem in the TLS error.
     """
     try:
-        return load(argv), (), ""
+        return _in_force(load(argv)), (), ""
     except ConfigErrors as e:
         problems = tuple(map(str, e.problems))
     try:  # an unusable certificate must not block the other tests
-        return load([*argv, "-https-port=-1", "-grpc-tls-port=-1"]), (), "; ".join(problems)
+        return _in_force(load([*argv, "-https-port=-1", "-grpc-tls-port=-1"])), (), "; ".join(problems)
     except ConfigErrors:
         return None, problems, ""
+
+
+def _in_force(config: Config) -> Config:
+    """Add the servers' access policy, as the agent has stored it."""
+    return under_policy(config, read_policy(config.data_dir)) if config.data_dir and not config.dev else config
 
 
 def gather(

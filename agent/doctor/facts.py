@@ -170,8 +170,6 @@ class AgentStatus(NamedTuple):
     proxies_skipped: str = ""
     #: Sidecars and other proxies of this host: (id, port).
     proxies: tuple[tuple[str, int], ...] = ()
-    #: The IDs of this host's API and ingress gateways.
-    gateways: tuple[str, ...] = ()
     #: What `rostra proxy status` calls problems, each with its proxy.
     envoy_problems: tuple[str, ...] = ()
     #: What refuses traffic in the datacenter, and the other problems of its proxies, as (problem, fix, is a refusal).
@@ -262,6 +260,8 @@ class Facts:
     #: The cluster admits nodes by `encrypt`, as far as this node knows.
     trusts_secret: bool = False
     recovery_keys: tuple[str, ...] = ()
+    #: What this version will change on a host that an earlier release has run.
+    upcoming_changes: tuple[str, ...] = ()
     #: The replacements for advice that needs systemd.
     without_systemd: Mapping[str, str] = field(default_factory=dict)
     #: The probes that failed or timed out, each with the reason.

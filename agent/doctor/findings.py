@@ -264,6 +264,13 @@ TESTS = (
         processes.agent_version,
     ),
     Test(
+        "upgrade",
+        "the installed version changes no default of this host",
+        "follow the notes before you restart the agent",
+        lambda facts: [],
+        notes=lambda facts: facts.upcoming_changes,
+    ),
+    Test(
         "libraries",
         "no update of a library awaits a restart",
         "restart the units that the notes name",

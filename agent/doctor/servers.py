@@ -170,7 +170,8 @@ async def _ask_all(
     about: dict[str, object] = {"datacenter": config.datacenter, "version": __version__, "serf_port": config.join_port}
     if config.advertise_addr:
         about["address"] = config.advertise_addr
-    about |= await identity.ca_proof(config.check_cert_file, config.check_key_file)
+    if config.check_cert_file:
+        about |= await identity.ca_proof(config.check_cert_file, config.check_key_file)
     answers = await asyncio.gather(*(_check_admission(one, identity, about) for one in places[:SERVERS_MAX]))
     if token is not None:
         listed = [answer for answer in answers if answer.address in known]

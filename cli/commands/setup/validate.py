@@ -24,7 +24,10 @@ def _validate(call: Call) -> None:
     for warning in found.warnings:
         note(warning)
     if not call["quiet"]:
+        from rostra.cli.commands.shared.upgrade_preview import upcoming_changes
+
         warn(*found.upgrade_warnings)
+        warn(*(f"after the upgrade: {change}" for change in upcoming_changes(found)))
         for obstacle in startup_checks.obstacles_on_this_host(found):
             warn(f"an agent would not start on this host with only these files: {obstacle}")
         say("Configuration is valid!")
@@ -39,7 +42,8 @@ COMMANDS = {
             Flag("config-format", "Format of all files, regardless of their extension: hcl or json."),
             Flag("quiet", "Omit the success message, and the warnings about upgrades and this host.", "switch"),
         ),
-        text="If the node has data, it also warns of keys that earlier releases ignored, and says what they do now.",
+        text="On a host that an earlier release has run, it also says what the upgrade will change, and on a server\n"
+        "for the cluster's data. It asks the running agent with CONSUL_HTTP_TOKEN, or else with the agent's token.",
         max_args=None,
         example="rostra validate /etc/rostra.d",
     )

@@ -9,6 +9,7 @@ import json
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -19,6 +20,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.service_mesh.proxy import proxies_of
 from rostra.cli.commands.shared.local_agent import CONFIG_DIR, is_address_of, load_tokens
 from rostra.cli.commands.shared.serving import refusals_in
+from rostra.cli.commands.shared.upgrade_preview import upcoming_changes
 from rostra.cli.commands.troubleshooting.virtual_ips import address_collisions
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
@@ -74,7 +76,11 @@ def _examined(call: Call) -> int:
         except Failed as e:  # a flag or variable is unusable, which says nothing about the agent
             return Failed(e.message, CANNOT_RUN)
 
-    findings = examine(gather(config, given, problems, https_problem, ask_agent))
+    facts = gather(config, given, problems, https_problem, ask_agent)
+    if config is not None:
+        token = client_for(call.flags).secret if call["token"] or call["token-file"] else ""
+        facts = replace(facts, upcoming_changes=tuple(upcoming_changes(config, token)))
+    findings = examine(facts)
     results = [_result(one, is_ignored=one.name in ignored) for one in findings]
     shown = {
         "Node": config.node_name if config is not None else "",
@@ -454,7 +460,6 @@ def _with_proxies(api: AgentStatus, client: Client) -> AgentStatus:
     sidecars = [(one["ID"], one["Port"]) for one in services if one.get("Kind") == "connect-proxy"]
     return api._replace(
         proxies=tuple((proxy_id, port) for proxy_id, port in sidecars if proxy_id not in closed),
-        gateways=tuple(one["ID"] for one in services if one.get("Kind") in ("api-gateway", "ingress-gateway")),
         envoy_versions=tuple(sorted({one["Envoy"]["Version"] for one in found if one.get("Envoy")})),
         proxies_skipped=hidden if is_filtered or client.was_filtered else "",
         envoy_problems=tuple(

@@ -42,7 +42,7 @@ def test_only_a_node_with_data_is_warned(
     done = rostra_cli("validate", file)
     assert done.status == 0
     assert done.out == "Configuration is valid!\n"
-    assert done.err.count("Warning") == 1
+    assert done.err.count("Warning") - done.err.count("after the upgrade") == 1
     assert text in done.err
     assert text not in "".join(config.validate([file]).warnings)  # which an agent logs at each start
 

@@ -240,7 +240,7 @@ def test_redirect_does_not_change_the_outcome_for_other_users_than_root() -> Non
 
 
 def test_every_doctor_test_can_fail() -> None:
-    others = {"configuration", "consul-api", "http-fast-path", "libraries", *OF_LINKS, *OF_CHECKLIST}
+    others = {"configuration", "consul-api", "http-fast-path", "libraries", "upgrade", *OF_LINKS, *OF_CHECKLIST}
     assert {name for name, _, _ in CASES} | others == {test.name for test in TESTS}
 
 

@@ -1,0 +1,252 @@
+"""Says what the defaults of this release will change on a host that an earlier one has run, before its restart.
+
+`rostra validate` and `rostra doctor` both print it. Any host reports its own changes, and a server also the cluster's.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from rostra.cli.api import ApiError, Client, path
+from rostra.cli.commands.shared.local_agent import load_tokens
+from rostra.cli.errors import Failed
+from rostra.runtime.clients.client_settings import choose_token
+from rostra.runtime.parsing.inputs import InputError
+
+if TYPE_CHECKING:
+    from rostra.agent.config import Config
+
+#: The release that changed the defaults.
+SINCE = (0, 8)
+ANSWER_S = 2.0
+#: The limit on the changes of one kind that are listed.
+LISTED_MAX = 10
+POLICIES_MAX = 500
+_DEFAULT_GUARD = {"Percent": 50, "AtLeast": 3, "Window": "10s"}
+_GATEWAYS = ("api-gateway", "ingress-gateway")
+
+
+def upcoming_changes(config: Config, token: str = "") -> list[str]:
+    """Return each change with its step, or nothing for a new or an upgraded host.
+
+    Without `token`, the running agent is asked with the environment's, or else with its own.
+    """
+    from rostra.agent.config.tolerated import is_from_earlier_release
+
+    if config.dev or not config.data_dir:
+        return []
+    client = _earlier_agent(config, token)
+    if client is None and not is_from_earlier_release(config.data_dir):
+        return []
+    changes = list(_of_settings(config))
+    if client is None:
+        return [*changes, "the agent does not run, so its proxies and the cluster's data were not examined"]
+    unread = []
+    for subject, examine in _subjects(config).items():
+        client.was_filtered = False
+        try:
+            changes += _some(examine(client, config))
+        except Failed as error:
+            if not isinstance(error, ApiError) or error.code not in (401, 404):  # no ACLs, or no such feature
+                unread.append(subject)
+        if client.was_filtered and subject not in unread:
+            unread.append(subject)
+    if unread:
+        changes.append(
+            f"not examined in full: {', '.join(unread)}. Repeat this while the cluster has a leader, with a"
+            " management token in CONSUL_HTTP_TOKEN"
+        )
+    return changes
+
+
+def _earlier_agent(config: Config, token: str) -> Client | None:
+    """Return a client for this host's agent if it runs an earlier release. Tokens go only to its private socket."""
+    from rostra.agent.cluster.membership.node_settings import api_socket
+
+    socket = api_socket(config.data_dir)
+    if not os.access(socket, os.W_OK):
+        return None
+    client = Client(f"unix://{socket}")
+    try:
+        client.timeout_s = ANSWER_S
+        version = str(client.get(path("agent", "version")).get("Rostra", ""))
+    except Failed:
+        return None
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) >= SINCE:
+        return None
+    client = client.with_token(token or _token_of_environment() or load_tokens(config).agent)
+    client.notes_filtering = False
+    return client
+
+
+def _token_of_environment() -> str:
+    try:
+        return choose_token(os.environ, "", "").secret
+    except InputError:
+        return ""  # what the agent's token cannot read is then reported
+
+
+def _subjects(config: Config) -> dict[str, Callable[[Client, Config], Iterator[str]]]:
+    of_host = {"the servers' ACL settings": _of_access, "this host's proxies": _of_proxies}
+    of_cluster = {
+        "the health guard": _of_guard,
+        "configuration entries": _of_entries,
+        "ACL policies": _of_policies,
+        "auth methods": _of_auth_methods,
+        "prepared queries": _of_queries,
+    }
+    return of_host | of_cluster if config.server else of_host
+
+
+def _some(changes: Iterable[str]) -> list[str]:
+    listed = list(islice(changes, LISTED_MAX + 1))
+    return listed if len(listed) <= LISTED_MAX else [*listed[:LISTED_MAX], "there are more findings of that kind"]
+
+
+# -- this host ---------------------------------------------------------------------------------------------------------
+
+
+def _of_settings(config: Config) -> Iterator[str]:
+    from rostra.agent.config.access import policy_of
+    from rostra.agent.settings.table import Config
+
+    if config.server and any(policy_of(config)):
+        yield "each upgraded agent enforces the servers' ACL settings and default policies, even if its files lack them"
+    if config.rpc_verify:
+        yield (
+            "a new node that enrolls with `encrypt` will need a certificate of this server's CA. To keep the secret"
+            " sufficient, set verify_incoming_rpc = false"
+        )
+    if config.disable_flap_damping is None:
+        yield "flap damping will be off. To keep it, set disable_flap_damping = false"
+    if not config.dns_allow_stale or 0 < config.dns_max_stale_s < Config().dns_max_stale_s:
+        yield (
+            "without servers, DNS will answer SERVFAIL once its data is too old. To keep answering, remove"
+            " dns_config.allow_stale and dns_config.max_stale"
+        )
+    if not config.acl_enabled and not any(map(_allows_origins, config.http_response_headers)):
+        yield (
+            "web pages of other origins can no longer use the HTTP API without a token. For a dashboard of yours, set"
+            " Access-Control-Allow-Origin in http_config.response_headers"
+        )
+
+
+def _allows_origins(header: str) -> bool:
+    return header.lower() == "access-control-allow-origin"
+
+
+def _of_access(client: Client, config: Config) -> Iterator[str]:
+    """Compare this agent's settings with the servers', which show in their responses to tokens without permissions."""
+    if config.server:
+        return
+    intentions = "and its proxies will deny calls without an intention if the servers do"
+    if config.acl_enabled and config.acl_default_policy == "deny":
+        if _is_served(client.with_token("anonymous"), "agent", "self"):
+            yield "acl.default_policy will apply to this agent's own endpoints, although the servers allow by default"
+    elif config.acl_enabled:
+        if not _is_served(client.with_token("anonymous"), "agent", "self") and config.intentions_default_allow:
+            yield f"this agent will take the servers' default policy, {intentions}. Create the intentions first"
+    elif not _is_served(client.with_token(str(uuid.uuid4())), "kv", str(uuid.uuid4())):
+        yield (
+            f"the servers have ACLs, so this agent will ask for tokens too, {intentions}. Give its clients tokens, and"
+            " create the intentions first"
+        )
+
+
+def _is_served(client: Client, *route: str) -> bool:
+    try:
+        client.get(path(*route))
+    except ApiError as error:
+        if error.code not in (403, 404):
+            raise
+        return error.code == 404
+    return True
+
+
+def _of_proxies(client: Client, config: Config) -> Iterator[str]:
+    services = client.get(path("agent", "services")).values()
+    is_chosen = "proxy.replace_forwarded_headers" in dict(config.origins)
+    for gateway in (one for one in services if one.get("Kind") in _GATEWAYS and not is_chosen):
+        yield (
+            f"the gateway {gateway['ID']} will replace its clients' X-Forwarded-* headers. Behind an HTTP load"
+            " balancer, set its envoy_gateway_trusted_hops first"
+        )
+    for proxy in client.get(path("agent", "connect", "proxies")):
+        for problem in proxy["Problems"]:
+            if "EnvoyExtensions[" in problem or problem.startswith("the deny of calls to"):
+                yield f"{proxy['ID']} may refuse the calls that now pass unchecked. Correct this first: {problem}"
+    checks = client.get(path("agent", "checks")).values()
+    failing = {one["ServiceID"] for one in checks if one["Status"] == "critical"}
+    for proxy in (one for one in services if one.get("Kind") == "connect-proxy" and one["ID"] not in failing):
+        if (service_id := proxy["Proxy"].get("DestinationServiceID")) and service_id in failing:
+            yield f"{proxy['ID']} will get no more calls while a check of {service_id} fails, as one does now"
+
+
+# -- the cluster -------------------------------------------------------------------------------------------------------
+
+
+def _of_guard(client: Client, config: Config) -> Iterator[str]:
+    if client.get(path("operator", "guard")).items() >= _DEFAULT_GUARD.items():
+        yield (
+            "the health guard will turn off when the feature level rises, unless someone has set it. To keep it, run"
+            " `rostra operator guard set-config -percent=50`"
+        )
+
+
+def _of_entries(client: Client, config: Config) -> Iterator[str]:
+    from rostra.mesh.entries import INTENTIONS, KINDS, decode, title
+    from rostra.mesh.ineffective import ineffective
+
+    owners = set()
+    for kind in (name for name in KINDS if name != "inline-certificate"):  # it is secret
+        for shown in client.get(path("config", kind)) or ():
+            entry, errors = decode(shown)
+            for one in ineffective(entry) if not errors else ():
+                yield f"{title(entry)} has a protection without effect, which a write can no longer add: {one.reason}"
+            owner = (shown.get("Meta") or {}).get("rostra-owner", "")
+            if owner and owner not in owners:
+                owners.add(owner)
+                yield f"`config apply -prune` will need -owner to delete the entries of the owner {owner!r}"
+            if owner and kind == INTENTIONS and _lacks_record_of_denies(shown):
+                yield f"{title(entry)}: apply it once unchanged after the upgrade, or its owner cannot end its denies"
+
+
+def _lacks_record_of_denies(shown: dict[str, Any]) -> bool:
+    is_restricted = shown.get("JWT") or any(one.get("Action") != "allow" for one in shown.get("Sources") or ())
+    return bool(is_restricted) and "rostra-denies" not in shown["Meta"]
+
+
+def _of_policies(client: Client, config: Config) -> Iterator[str]:
+    from rostra.acl.lost_restrictions import lost_restrictions
+    from rostra.acl.rules import BadRule, read_rules
+    from rostra.runtime.parsing.hcl import SyntaxProblem, parse_entries
+
+    policies = client.get(path("acl", "policies"))
+    for listed in policies[:POLICIES_MAX]:
+        text = client.get(path("acl", "policy", listed["ID"]))["Rules"]
+        try:
+            lost = lost_restrictions(read_rules(parse_entries(text, "rules").entries))
+        except (BadRule, SyntaxProblem):
+            continue
+        if lost:
+            yield f"the policy {listed['Name']} must be corrected with its next change, because {lost[0].text}"
+    if len(policies) > POLICIES_MAX:
+        yield f"only {POLICIES_MAX} policies were examined: run `rostra acl policy lint` on the files of the others"
+
+
+def _of_auth_methods(client: Client, config: Config) -> Iterator[str]:
+    for method in client.get(path("acl", "auth-methods")):
+        if method["Type"] == "oidc" and not method.get("MaxTokenTTL"):
+            yield f"new tokens of the auth method {method['Name']} will expire after 12 h. Set another -max-token-ttl"
+
+
+def _of_queries(client: Client, config: Config) -> Iterator[str]:
+    for query in client.get(path("query")) if config.acl_enabled else ():
+        if query.get("Token"):
+            name = query["Name"] or query["ID"]
+            yield f"the query {name} has a Token without effect, which a new one may not have"
