@@ -12,7 +12,7 @@ from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import warn
 from rostra.mesh.entries import EntryKey, title
 from rostra.mesh.fields import Json
-from rostra.wire.values.shell import shell_command
+from rostra.wire.values.shell import shell_words
 from rostra.wire.values.text import some_of
 
 OWNERSHIP = (
@@ -90,7 +90,7 @@ def _why_unpruned(call: Call, files: Files, owner: str, pruned: set[EntryKey]) -
     """Return why these entries must not be deleted, or ""."""
     reasons = []
     if not call["owner"]:
-        flag = shell_command("", f"-owner={owner}").strip()
+        flag = shell_words(f"-owner={owner}")
         reasons.append(
             f"Other directories can have the same name: if this one holds all entries of its owner, add {flag}"
         )

@@ -19,7 +19,7 @@ from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.intentions import providers_of
 from rostra.mesh.plan import Policy, plan
-from rostra.wire.values.shell import shell_command
+from rostra.wire.values.shell import shell_words
 
 #: The `Meta` key that names an entry's owner.
 OWNER = "rostra-owner"
@@ -100,7 +100,7 @@ def _keep_replaced(
             what = "the deny" if _is_deny(source) else "the L7 rules of"
             yield (
                 f"Kept {what} {name} => {old['Name']}, which another writer made. Copy it into the files, or end it"
-                f" with: {shell_command('rostra intention delete', name, old['Name'])}"
+                f" with: rostra intention delete {shell_words(name, old['Name'])}"
             )
     _set_sources(after, key, sources, old)
     if key in after and "JWT" not in after[key] and "JWT" in old and _hash(old["JWT"]) in foreign:
@@ -150,7 +150,7 @@ def _hold_overriding(
                     key,
                     f"Left {_name(source)} => {key[1]} as it was, because the change would override the deny"
                     f" {' => '.join(pair)} of another writer. Make this exception with rostra intention, or end the"
-                    f" deny with: {shell_command('rostra intention delete', *pair)}",
+                    f" deny with: rostra intention delete {shell_words(*pair)}",
                 )
         _set_sources(after, key, sources, present.get(key, {}))
 

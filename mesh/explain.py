@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
-
 from rostra.acl.intention import precedence, spelled, split_source
 from rostra.acl.permission import HttpIntention, HttpRequest, Verdict, decide_request, written_action
 from rostra.mesh.fields import Json
 from rostra.mesh.plan import Policy
+from rostra.wire.values.shell import shell_words
 
 
 def explain_call(policy: Policy, source: str, destination: str, request: HttpRequest) -> Json:
@@ -25,13 +24,13 @@ def explain_call(policy: Policy, source: str, destination: str, request: HttpReq
     elif origin.is_shut_out:
         allowed = False
         reasons = [f"{destination} is not exported to the peer {site}, so no intention applies"]
-        change = shlex.join(["rostra", "services", "export", f"-name={destination}", f"-consumer-peers={site}"])
+        change = shell_words("rostra", "services", "export", f"-name={destination}", f"-consumer-peers={site}")
     elif deny := policy.local_deny(source, destination):
         winner = f"{deny} (local deny)"
         overruled = fitting
         allowed = False
         reasons = ["a local deny wins over every intention in this datacenter"]
-        change = shlex.join(["rostra", "link", "unblock", *deny.split(" => ", 1)])
+        change = shell_words("rostra", "link", "unblock", *deny.split(" => ", 1))
     elif isinstance(ruling, bool):
         allowed = ruling
         reasons, change = _of_connection(source, destination, fitting, ruling)
@@ -60,7 +59,7 @@ def _of_connection(source: str, destination: str, fitting: list[HttpIntention], 
     is_exact = any(one.peer == site and precedence(*one[:2]) == precedence(service, destination) for one in fitting)
     flags = ["-deny" if allowed else "-allow", *(["-replace"] if is_exact else ())]
     why = "the most specific intention applies" if fitting else "no intention matches, so the default policy applies"
-    return [why], shlex.join(["rostra", "intention", "create", *flags, source, destination])
+    return [why], shell_words("rostra", "intention", "create", *flags, source, destination)
 
 
 def _of_request(winner: HttpIntention, request: HttpRequest, verdict: Verdict) -> tuple[list[str], str]:

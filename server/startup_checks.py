@@ -21,6 +21,7 @@ from rostra.server.raft.snapshotting import require_snapshot
 from rostra.server.recovery.disk import look, peers_files
 from rostra.wire.errors import BadRequest, Conflict, RostraError
 from rostra.wire.values.address import host_port
+from rostra.wire.values.shell import shell_words
 
 
 def check_server_data(directory: Path, node_id: str, node_name: str, *, stop_on_divergence: bool) -> Incarnation:
@@ -30,9 +31,10 @@ def check_server_data(directory: Path, node_id: str, node_name: str, *, stop_on_
     """
     for path in peers_files(directory):
         raise UnusableData(
-            f"{path}: this file is not read at startup. `rostra recover apply -keep={directory}"
-            f" -peers={path}` applies and removes it (`rostra recover plan {directory}` shows what that"
-            " costs); or remove it yourself, and the server starts as before"
+            f"{path}: this file is not read at startup."
+            f" `rostra recover apply -keep={shell_words(directory)} -peers={shell_words(path)}` applies and removes it"
+            f" (`rostra recover plan {shell_words(directory)}` shows what that costs); or remove it yourself, and the"
+            " server starts as before"
         )
     if stop_on_divergence:
         check_not_diverged(directory, node_name)

@@ -80,6 +80,8 @@ from typing import Any, NamedTuple
 #: 12:
 #:    The `hash` of a token's block. `acl.delete-method` leaves none of the method's tokens, or is refused.
 #:    `check_revocations` and `revoked` in the RPC methods of a restore.
+#:    The health guard is off without stored settings. The query `intention.of-caller`.
+#:    The default policies in a server's hello, and `ca_proof` in a newcomer's.
 LEVEL = 12
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

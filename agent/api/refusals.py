@@ -20,6 +20,7 @@ from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.conventions.refused_traffic import REFUSES_ALL, SERVER_DOWN, WARNING, WITHDRAWN
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.methods.mesh import REFUSALS_LIST, REFUSED_TRAFFIC_LIST, RefusedTraffic
+from rostra.wire.values.shell import shell_words
 
 _FIELDS = ("Node", "ServiceID", "ServiceName", "Reason", "State")
 #: `rostra doctor` waits 2 s for the response.
@@ -106,13 +107,15 @@ def _problem(agent: Agent, service_id: str, effect: str, reason: str, is_denied:
 def _token_remedy(agent: Agent, service_id: str) -> str:
     service = agent.local.services.get(service_id)
     if service is None:
-        create = f"rostra acl token create -node-identity {agent.node_name}:{agent.datacenter}"
+        create = (
+            f"rostra acl token create -node-identity {shell_words(agent.node_name)}:{shell_words(agent.datacenter)}"
+        )
         return f"`{create}`, then `rostra acl set-agent-token agent TOKEN`"
     row = agent.local.services.get(service.sidecar_of, service).row
     if row.kind:  # a service identity is not enough for every proxy or gateway
         return f"grant its token the missing permission, or register {row.id} again with a token that has it"
     if service.from_file:
-        create = f"rostra acl token create -service-identity {row.name}"
+        create = f"rostra acl token create -service-identity {shell_words(row.name)}"
         return f"`{create}`, set it as `token` in the service definition, then `rostra reload`"
     return f"register {row.id} again with a working token, such as with `rostra services register -create-token FILE`"
 
@@ -143,7 +146,9 @@ async def _ask_for_traffic(request: Request, agent: Agent) -> RefusedTraffic:
 
 def _traffic_json(node: str, service_id: str, service: str, effect: str, problem: str) -> dict[str, str]:
     if effect == SERVER_DOWN:
-        remedy = f"run `rostra doctor` on {node}. If it is gone permanently, run `rostra force-leave {node}`"
+        remedy = (
+            f"run `rostra doctor` on {node}. If it is gone permanently, run `rostra force-leave {shell_words(node)}`"
+        )
     elif effect == WITHDRAWN:
         remedy = f"run `rostra doctor` on {node}"
     else:

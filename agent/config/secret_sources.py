@@ -14,6 +14,7 @@ from typing import Any
 from rostra.agent.config.problems import BAD, LoadState
 from rostra.agent.settings.writers import acting_as
 from rostra.runtime.parsing import inputs
+from rostra.wire.values.shell import shell_words
 
 #: The keys in `connect.ca_config` and `config_entries.bootstrap` that hold credentials, without case and underscores.
 _IN_BLOCKS = ("token", "privatekey", "roleid", "secretid", "jwt", "password")
@@ -71,7 +72,9 @@ def _from_file(found: LoadState, path: str, where: str, key: str, is_pem: bool) 
     if not secret.strip():  # it must not turn into "no secret" while a tool rewrites the file
         raise ValueError(f"{path} is empty")
     if mode & stat.S_IROTH:
-        found.concern(where, key, f"every user of this host may be able to read the secret: chmod o-r {path}")
+        found.concern(
+            where, key, f"every user of this host may be able to read the secret: chmod o-r {shell_words(path)}"
+        )
     return secret
 
 

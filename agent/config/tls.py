@@ -11,6 +11,7 @@ from rostra.agent.config.tolerated import refuse_if_new
 from rostra.agent.definitions.values import Secret
 from rostra.agent.settings.table import SETTINGS
 from rostra.wire.values.address import SANS_MAX, is_address, is_dns_name
+from rostra.wire.values.shell import shell_words
 
 if TYPE_CHECKING:
     from rostra.runtime.tls.contexts import HttpsFiles
@@ -205,7 +206,7 @@ def _check_certificate(found: LoadState, prefix: str, files: HttpsFiles) -> None
     if is_readable:
         found.exposure(
             *found.origin(f"{prefix}_key_file"),
-            f"every user of this host can read the private key: chmod o-r {files.key}",
+            f"every user of this host can read the private key: chmod o-r {shell_words(files.key)}",
         )
 
 

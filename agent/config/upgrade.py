@@ -12,6 +12,7 @@ from typing import NamedTuple
 from rostra.agent.config.problems import LoadState, Problem
 from rostra.agent.settings.table import DEFAULTS, SETTINGS
 from rostra.wire.reads.barrier_record import SOCKET_NAME
+from rostra.wire.values.shell import shell_words
 
 
 class _Effect(NamedTuple):
@@ -55,8 +56,9 @@ def upgrade_warnings(found: LoadState) -> Iterator[str]:
     if values["server"] and primary not in ("", values["datacenter"]):
         text = (
             f"unless this cluster already follows {primary}, it stays independent if it was created before 0.3.0 or has"
-            " made its own changes. To keep its ACLs, intentions and configuration entries, remove this key; to replace"
-            f" them with those of {primary}, run `rostra link follow {primary}`, which stops if any would be lost"
+            " made its own changes. To keep its ACLs, intentions and configuration entries, remove this key; to"
+            f" replace them with those of {primary}, run `rostra link follow {shell_words(primary)}`, which stops if"
+            " any would be lost"
         )
         yield str(Problem(*found.origin("primary_datacenter"), text))
     running = _running_at_least(data_dir)

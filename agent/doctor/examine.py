@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 import os
 import re
-import shlex
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -24,6 +23,7 @@ from rostra.agent.doctor.facts import AgentStatus, Facts, Redirect
 from rostra.runtime.network.redirects import UNIT_DIR, WANTS, confirmed_tables, listed_table, loaded_rules
 from rostra.runtime.storage.stored_policy import read_policy
 from rostra.wire.errors import RostraError
+from rostra.wire.values.shell import shell_words
 
 #: Timeout of one batch of concurrent probes.
 WITHIN_S = 10.0
@@ -232,7 +232,7 @@ def replacements(data_dir: str, config_paths: Iterable[str]) -> dict[str, str]:
     if SYSTEMD_DIR.exists() and (not log.exists() or (UNIT_DIR / WANTS / "rostra.service").exists()):
         return {}
     flags = (f"-config-{'dir' if os.path.isdir(one) else 'file'}={one}" for one in config_paths)
-    start = f"`{shlex.join(['rostra', 'agent', *flags])}`"
+    start = f"`{shell_words('rostra', 'agent', *flags)}`"
     agent = host.holder(Path(data_dir, "agent.lock"))
     restart = f"`kill {agent.pid}`, wait for it to exit, then {start}" if agent else start
     output = str(log) if log.exists() else "the agent's output"

@@ -21,6 +21,7 @@ from rostra.server.state.federation.link import (
     TERMINATED,
     WAITING,
 )
+from rostra.wire.values.shell import shell_words
 
 Found = Iterator[tuple[str, str]]
 
@@ -80,7 +81,7 @@ def link_notes(site: SiteStatus) -> Iterator[str]:
         if name != site.datacenter and _link(site, name) is None:
             yield (
                 f"{name} also follows {site.primary}, but has no link to this site, so requests between the two fail;"
-                f" to link them, run `rostra link create {name}` here and `rostra link establish` there"
+                f" to link them, run `rostra link create {shell_words(name)}` here and `rostra link establish` there"
             )
 
 
@@ -115,8 +116,8 @@ def primary_problems(site: SiteStatus, config: Config) -> Found:
         yield (
             f"`primary_datacenter` is {wanted}, but this cluster is independent: changes in {wanted} do not apply here",
             "to keep this cluster's ACLs, intentions and configuration entries, remove the setting and restart the"
-            f" servers; to replace them with those of {wanted}, {link_first}run `rostra link follow {wanted}`, which"
-            " stops if any would be lost",
+            f" servers; to replace them with those of {wanted}, {link_first}run"
+            f" `rostra link follow {shell_words(wanted)}`, which stops if any would be lost",
         )
         return
     if configured and site.primary and configured != site.primary:
@@ -129,14 +130,14 @@ def primary_problems(site: SiteStatus, config: Config) -> Found:
         yield (
             f"`primary_datacenter` is {configured}, but the cluster follows no primary",
             "to keep this cluster's data, remove the setting; to follow, upgrade and restart all servers with it, and"
-            f" run `rostra link follow {configured}`",
+            f" run `rostra link follow {shell_words(configured)}`",
         )
     primary = site.primary or configured
     if primary not in ("", site.datacenter) and _link(site, primary) is None:
         yield (
             f"there is no link to the primary, {primary}",
-            f"run `rostra link create {site.datacenter}` in {primary}, and put the token in `link_token` of a server"
-            f" here; if {primary} is permanently lost, run `rostra link promote`",
+            f"run `rostra link create {shell_words(site.datacenter)}` in {primary}, and put the token in `link_token`"
+            f" of a server here; if {primary} is permanently lost, run `rostra link promote`",
         )
 
 
@@ -158,7 +159,7 @@ def _own_replication_problems(replication: Replication, primary: str) -> Found:
     elif replication.lag_s > LAG_MAX_S:
         yield (
             f"this site is {replication.lag_s:.0f} s behind {primary}{reason}",
-            f"check that {primary} has a leader, and the link with `rostra link status {primary}`",
+            f"check that {primary} has a leader, and the link with `rostra link status {shell_words(primary)}`",
         )
 
 

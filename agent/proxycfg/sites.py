@@ -8,7 +8,6 @@ no watch. Every query here reads this site's own copy of the other sites' data, 
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Iterator
 from functools import cached_property
 from typing import NamedTuple
@@ -39,6 +38,7 @@ from rostra.server.state.federation.mesh_gateway import MeshGateways
 from rostra.server.state.federation.site_trust import SiteTrustRow, SiteTrusts
 from rostra.wire.errors import BadRequest
 from rostra.wire.values.durations import MILLISECOND, SECOND, parse_duration
+from rostra.wire.values.shell import shell_words
 
 #: `NearestSites` uses at most this many sites.
 NEAREST_MAX = 16
@@ -209,7 +209,9 @@ class Sites:
         if name not in self._links:
             self._problems.append(f"there is no accepted link to {name}: see `rostra link list`")
         elif name not in self._sites:
-            self._problems.append(f"the CA roots of {name} have not arrived: see `rostra link status {name}`")
+            self._problems.append(
+                f"the CA roots of {name} have not arrived: see `rostra link status {shell_words(name)}`"
+            )
         elif self._sites[name].trust.is_peer != ("Peer" in target):
             kind, field = ("federated datacenter", "Datacenter") if "Peer" in target else ("peer", "Peer")
             self._problems.append(f"{name} is a {kind}: name it as the {field}")
@@ -239,7 +241,7 @@ class Sites:
             self._problems.append(f"{service} at {name or datacenter} is not a valid mesh service: {error}")
             return
         if site is not None and (deny := self._local_deny(service, target.get(EXPORTED_AS) or service)):
-            undo = f"rostra link unblock {shlex.join(deny)}"
+            undo = f"rostra link unblock {shell_words(*deny)}"
             self._problems.append(f"calls to {service} at {name} are blocked in this datacenter until `{undo}`")
             self.blocked.append(identity.lower())
             return

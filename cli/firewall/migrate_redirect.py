@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import os
-import shlex
 import shutil
 import socket
 import struct
@@ -18,6 +17,7 @@ from rostra.cli.errors import Failed
 from rostra.cli.output import note
 from rostra.runtime.migration.front import RELAY_NETWORK, Port
 from rostra.wire.values.address import split_host_port
+from rostra.wire.values.shell import shell_words
 
 TABLE = "inet rostra_front"
 RULES_FILE = Path("/etc/rostra-front.nft")
@@ -108,7 +108,7 @@ def unit_command(*arguments: str) -> str:
     """Return the command line with which a systemd unit runs `rostra`."""
     is_installed = Path(sys.argv[0]).name == "rostra"  # that path outlasts an upgrade, unlike the interpreter's
     program = [os.path.abspath(sys.argv[0])] if is_installed else _PROGRAM
-    return shlex.join([*program, *arguments])
+    return shell_words(*program, *arguments)
 
 
 def _redirect_with_unit(ports: Sequence[Port]) -> None:

@@ -44,6 +44,7 @@ MEANINGS = {
     "accessor": "AccessorID of the token to examine; default: the caller's token",
     "cached": "respond from the agent's cache, however old unless `Cache-Control: max-age` limits it; `X-Cache` and"
     " `Age` report a hit and its age, but see [above](#reads) for prepared queries",
+    "check-revocations": "refuse a restore that would undo the revocation of a token, role or policy",
     "cas": "write only if ModifyIndex has this value; 0: only if the object does not exist (this creates no role or"
     " token); rollback: see its route",
     "compile-dc": "the datacenter for which the discovery chain is compiled",

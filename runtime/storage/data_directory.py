@@ -20,6 +20,7 @@ from rostra.runtime.storage.damaged_files import read_essential, set_aside
 from rostra.runtime.storage.data_files import FILES, classify
 from rostra.runtime.storage.files import write_durably
 from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.values.shell import shell_words
 
 #: The version of the data directory that this program writes.
 FORMAT = 1
@@ -164,11 +165,11 @@ def check_access(root: Path, directory: Path, uid: int) -> None:
         if about.st_uid != uid:
             raise BadRequest(
                 f"data directory {directory}: {path} belongs to user {about.st_uid}, but this process runs as {uid}:"
-                f" run `chown -R {uid} {directory}`, or start it as that user"
+                f" run `chown -R {shell_words(uid)} {shell_words(directory)}`, or start it as that user"
             )
         raise BadRequest(
             f"data directory {directory}: {path} has mode {stat.S_IMODE(about.st_mode):04o}, user {uid} has to read and"
-            f" write it; run `chmod u+rwX {path}`"
+            f" write it; run `chmod u+rwX {shell_words(path)}`"
         )
 
 

@@ -54,6 +54,7 @@ from rostra.runtime.tls.join_token import JoinToken
 from rostra.runtime.tls.secret import Secret, parse_secret
 from rostra.wire.bounds import NODE_NAME_RULE, is_node_name
 from rostra.wire.errors import BadRequest
+from rostra.wire.values.shell import shell_words
 
 if TYPE_CHECKING:
     import ssl
@@ -503,8 +504,8 @@ def describe_lapse(node_name: str, expires_at: float, *, is_server: bool) -> tup
         " ago by this host's clock"
     )
     remedy = (
-        f"Run `rostra join-token create{role} -node={node_name}` on a running server, set the result as `join_token`"
-        " in this node's configuration, and start this node again."
+        f"Run `rostra join-token create{role} -node={shell_words(node_name)}` on a running server, set the result as"
+        " `join_token` in this node's configuration, and start this node again."
     )
     return problem, remedy
 

@@ -34,6 +34,7 @@ from rostra.wire.methods import Done
 from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents, Revocation
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import RpcClient
+from rostra.wire.values.shell import shell_words
 
 log = get("leader")
 
@@ -178,7 +179,10 @@ class NodeHealth:
                 "stop its agent first" if member.status == "alive" else "its server process is running; stop that first"
             )
             if member.voter:
-                how += f", or take the server out with `rostra operator raft remove-peer -id={member.node_id}`"
+                how += (
+                    ", or take the server out with"
+                    f" `rostra operator raft remove-peer -id={shell_words(member.node_id)}`"
+                )
             raise Conflict(f"node {name!r} ({member.address}) is alive: {how}", reason=Reason.NODE_IS_ALIVE)
         await self._take_out(member, prune=prune)
         log.info("node force-left", node=name, pruned=prune)

@@ -28,6 +28,7 @@ from rostra.server.members.bootstrap_file import (
 )
 from rostra.server.raft.configuration import LEARNER, REPLICA, VOTER
 from rostra.wire.errors import BadRequest, Denied
+from rostra.wire.values.shell import shell_words
 
 HELLO = "bootstrap.hello"
 PREPARE = "bootstrap.prepare"
@@ -490,8 +491,8 @@ class BootstrapProtocol:
                 level="err",
                 server=self.counted_on,
                 hint=f"put back the server directory if it was only moved or not mounted (never an older copy); or run"
-                f" `rostra operator raft remove-peer -id={me.node_id}` on another server, then `rostra operator raft"
-                f" add-peer {me.name}`",
+                f" `rostra operator raft remove-peer -id={shell_words(me.node_id)}` on another server, then"
+                f" `rostra operator raft add-peer {shell_words(me.name)}`",
             )
         elif (found := self.existing) is not None:
             obstacle(
@@ -500,7 +501,7 @@ class BootstrapProtocol:
                 server=found.info.name,
                 address=found.address or found.info.host_port,
                 hint="a new server with a join token is admitted automatically; for any other, run"
-                f" `rostra operator raft add-peer {me.name}` on one of the cluster's servers",
+                f" `rostra operator raft add-peer {shell_words(me.name)}` on one of the cluster's servers",
             )
         fresh = [p for p in self.peers.values() if self._is_fresh(p, now)]
         for peer in fresh:

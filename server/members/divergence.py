@@ -35,6 +35,7 @@ from rostra.server.state.store import DATA_BITS, SPAN_COMMANDS
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
 from rostra.wire.methods.raft import CHECKSUMS_LEVEL, COMPARE_CHECKSUMS, Checksums
+from rostra.wire.values.shell import shell_words
 
 log = get("server")
 
@@ -90,8 +91,8 @@ def check_not_diverged(directory: Path, name: str) -> None:
 
 def _replacement_hint(directory: Path, name: str) -> str:
     return (
-        f"stop its agent, run `rostra force-leave -prune {name}` on another server, move the content of {directory}"
-        f" aside for a bug report, and add this host as a new server. See {_PROCEDURE}"
+        f"stop its agent, run `rostra force-leave -prune {shell_words(name)}` on another server, move the content of"
+        f" {directory} aside for a bug report, and add this host as a new server. See {_PROCEDURE}"
     )
 
 

@@ -40,6 +40,7 @@ from rostra.server.state.membership.failure import serf_health
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.methods.members import IS_AGENT_CONNECTED, AgentKey
 from rostra.wire.rpc import RpcClient
+from rostra.wire.values.shell import shell_words
 
 log = get("enrolment")
 
@@ -305,7 +306,7 @@ class Enrolment:
         return (
             f"{_of(peer.name)} went to another node key ({key_hash[:16]}… at {known.address}) at {at}, while this node"
             f" ({peer.key_hash[:16]}…) was not alive: if that one is not yours, somebody else knows `encrypt`; stop it,"
-            f" run `rostra force-leave {peer.name}`, and this node is admitted again"
+            f" run `rostra force-leave {shell_words(peer.name)}`, and this node is admitted again"
         )
 
 
@@ -317,8 +318,8 @@ def enrolment_problem(tables: Lookups, name: str, node_id: str, key_hash: str) -
     known = tables.members.get(name)
     if known is not None and known.key_hash != key_hash and (known.voter or known.status == "alive"):
         gone = (
-            f"if that server is gone for good, run `rostra operator raft remove-peer -id={known.node_id}` first;"
-            " else restore its node key"
+            f"if that server is gone for good, run `rostra operator raft remove-peer -id={shell_words(known.node_id)}`"
+            " first; else restore its node key"
             if known.voter
             else (
                 "if this node replaces it, retry after that (a client retries automatically);"

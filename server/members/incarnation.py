@@ -30,6 +30,7 @@ from rostra.server.members.bootstrap_file import Membership, Stored
 from rostra.server.raft.messages import LINEAGE_MAX
 from rostra.server.raft.persistence.journal_format import START_POSITION, Position
 from rostra.wire.errors import BadRequest
+from rostra.wire.values.shell import shell_words
 
 FILE_NAME = "lived.json"
 FORMAT = 1
@@ -204,11 +205,12 @@ def _advice(record: IncarnationRecord | None, directory: Path) -> str:
 def recovery_hint(node_id: str, name: str, directory: Path) -> str:
     """Return advice for an operator whose server has lost part of its data directory."""
     return (
-        "Put back what is missing, never an older copy. Otherwise replace this server: run `rostra operator raft"
-        f" remove-peer -id={node_id}` on another server, and empty {directory} completely. If `rostra init` set up this"
-        " host, delete its rostra.hcl, create a token with `rostra join-token create -role=server`, and pass it to"
-        " `rostra init -join=-`. With a shared secret, start the server again, and admit it with `rostra operator raft"
-        f" add-peer {name}`. See docs/operate/nodes.md"
+        "Put back what is missing, never an older copy. Otherwise replace this server: run"
+        f" `rostra operator raft remove-peer -id={shell_words(node_id)}` on another server, and empty {directory}"
+        " completely. If `rostra init` set up this host, delete its rostra.hcl, create a token with"
+        " `rostra join-token create -role=server`, and pass it to `rostra init -join=-`. With a shared secret, start"
+        f" the server again, and admit it with `rostra operator raft add-peer {shell_words(name)}`. See"
+        " docs/operate/nodes.md"
     )
 
 

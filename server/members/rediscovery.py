@@ -29,6 +29,7 @@ from rostra.wire.errors import Conflict, Denied, NoLeader, RostraError, Timeout
 from rostra.wire.methods.raft import RAFT_MOVED
 from rostra.wire.reasons import Reason
 from rostra.wire.values.address import host_port
+from rostra.wire.values.shell import shell_words
 
 log = get("servers")
 
@@ -198,5 +199,8 @@ class Rediscovery:
             "this server was removed from the cluster and is waiting to be admitted again",
             says=by.name,
             reason=reason[:300] or "an operator or autopilot removed it",
-            hint=f"`rostra operator raft add-peer {self._node.name}` on one of its servers, or stop it for good",
+            hint=(
+                f"`rostra operator raft add-peer {shell_words(self._node.name)}` on one of its servers, or stop it for"
+                " good"
+            ),
         )

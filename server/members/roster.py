@@ -40,6 +40,7 @@ from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound, Timeout
 from rostra.wire.feature_level import LEVEL, Hold, version_in
 from rostra.wire.methods.raft import RaftConfiguration, RaftMember, WaitingServer
 from rostra.wire.values.address import host_port
+from rostra.wire.values.shell import shell_words
 
 log = get("servers")
 
@@ -267,7 +268,7 @@ class Roster:
                 address=sender.host_port,
                 hint="it joined with a server token, and is admitted automatically"
                 if is_new
-                else f"admit it with `rostra operator raft add-peer {sender.name}`",
+                else f"admit it with `rostra operator raft add-peer {shell_words(sender.name)}`",
             )
         waiting = self._waiting[sender.key_hash] = Waiting(
             sender.node_id,
@@ -295,8 +296,8 @@ class Roster:
             if member.name == name:
                 return (
                     f"{name} is the name of a server of this cluster with another key ({member.id} at"
-                    f" {address_of(member)}): if the new one replaces it, run `rostra operator raft remove-peer"
-                    f" -id={member.id}` first"
+                    f" {address_of(member)}): if the new one replaces it, run"
+                    f" `rostra operator raft remove-peer -id={shell_words(member.id)}` first"
                 )
             if member.id == new.node_id:
                 return (

@@ -41,6 +41,7 @@ from rostra.wire.methods.history import (
     UndoReport,
     UndoRequest,
 )
+from rostra.wire.values.shell import shell_words
 
 T = TypeVar("T")
 
@@ -138,8 +139,8 @@ class HistoryMethods:
         is_replicated = any(step.is_replicated(tables) for step in paced(plan.steps))
         if is_replicated and node.followed and not node.is_unconnected:
             raise Conflict(
-                "this write was replicated from the primary datacenter, so undo it there."
-                f" To find its index: rostra history list -datacenter={node.followed}"
+                "this write was replicated from the primary datacenter, so undo it there. To find its index: rostra"
+                f" history list -datacenter={shell_words(node.followed)}"
             )
         command = UndoWrite(index, checked_at, request["is_partial"] is True, is_replicated, previews.key_prefix(plan))
         if tables.migration.rows:

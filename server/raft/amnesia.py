@@ -17,6 +17,7 @@ from rostra.server.raft.peer_history import PeerHistory
 from rostra.server.raft.pysyncobj_adapter import SyncObjAdapter, server
 from rostra.server.raft.replication import Replication
 from rostra.server.raft.transport import Links
+from rostra.wire.values.shell import shell_words
 
 log = logging.get("raft")
 
@@ -51,7 +52,10 @@ class AmnesiaDetector:
                 "a server lost acknowledged entries: ignoring it and telling it to stop",
                 server=member.name,
                 reason=problem,
-                hint=f"replace it: `rostra operator raft remove-peer -id={peer_id}`, and an empty data directory there",
+                hint=(
+                    f"replace it: `rostra operator raft remove-peer -id={shell_words(peer_id)}`, and an empty data"
+                    " directory there"
+                ),
             )
             self._links.post(peer_id, {"type": "outlived", "reason": problem})
             self._links.flush()

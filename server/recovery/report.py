@@ -5,7 +5,6 @@ For lost KV writes it shows the keys but never the values. Control characters ar
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -22,6 +21,7 @@ from rostra.server.recovery.plan import (
     standing,
 )
 from rostra.wire.conventions.lock_timing import LOCK_DELAY_DEFAULT_MS, closed_ms
+from rostra.wire.values.shell import shell_words
 
 #: Limits on how much of the lost data is listed.
 KEYS_SHOWN = 8
@@ -167,8 +167,8 @@ def _steps(change: Change, plan: RecoveryPlan, kept: str) -> Iterator[str]:
         name = _shown(change.emptied[0])
         yield (
             "Add the emptied servers one by one, once `rostra members` shows them as failed: run"
-            f" `rostra force-leave -prune {name}`, and join the host with a new server join token. With `encrypt`,"
-            f" start it instead, and run: rostra operator raft add-peer {name}"
+            f" `rostra force-leave -prune {shell_words(name)}`, and join the host with a new server join token. With"
+            f" `encrypt`, start it instead, and run: rostra operator raft add-peer {shell_words(name)}"
         )
     yield "Check: rostra operator raft list-peers"
 
@@ -223,7 +223,7 @@ def _command(choice: Choice, plan: RecoveryPlan, names: dict[str, str]) -> str:
     words = ["rostra", "recover", "apply", f"-keep={choice.keep.path}", f"-members={members}"]
     words += dict.fromkeys(f"-lose={names[loss.of.path]}" for loss in choice.losses)
     words += [f.path for f in plan.found if f is not choice.keep]
-    return shlex.join(words)
+    return shell_words(*words)
 
 
 def _names(plan: RecoveryPlan) -> dict[str, str]:

@@ -63,6 +63,7 @@ from rostra.wire.rpc import (
 )
 from rostra.wire.transport.frames import RPC_FRAME_BYTES_MAX
 from rostra.wire.transport.scheduler import get_scheduler
+from rostra.wire.values.shell import shell_words
 
 log = get("rpc")
 
@@ -448,7 +449,7 @@ def not_a_server(node: ServerNode, peer: Peer) -> str:
     if row is not None and row.role == "server" and row.key_hash == peer.key_hash and row.status == "left":
         return (
             f"{peer.name} was removed from this cluster: stop it, or admit it again with"
-            f" `rostra operator raft add-peer {peer.name}` on one of its servers"
+            f" `rostra operator raft add-peer {shell_words(peer.name)}` on one of its servers"
         )
     return f"{peer.name} is not a server of this cluster"
 

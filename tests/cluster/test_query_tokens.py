@@ -8,8 +8,7 @@ import pytest
 
 from rostra.cli.migration.client import KeptClient
 from rostra.cli.migration.cluster.copier import compare
-from rostra.cli.migration.cluster.migrate_survey import query_tokens
-from rostra.cli.migration.cluster.resources import Queries
+from rostra.cli.migration.cluster.resources import Queries, query_tokens
 from rostra.server.state.discovery.prepared_query import SetQuery
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
 from tests.support.api.server import make_api

@@ -3,10 +3,10 @@
 import shlex
 
 
-def shell_command(fixed: str, *words: object) -> str:
-    """Return the command line that begins with the literal text `fixed`, and has each of `words` as one argument.
+def shell_words(*words: object) -> str:
+    """Return the text that a shell reads as exactly these arguments. Every value in a suggested command needs this.
 
-    >>> shell_command("rostra maint -enable", "-service=p$(id)")
-    "rostra maint -enable '-service=p$(id)'"
+    >>> f"rostra maint -enable -service={shell_words('p$(id)')}"
+    "rostra maint -enable -service='p$(id)'"
     """
-    return " ".join([fixed, *(shlex.quote(str(word)) for word in words)])
+    return shlex.join(map(str, words))

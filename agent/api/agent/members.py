@@ -22,6 +22,7 @@ from rostra.runtime.parsing.filter import ByName, Fields, Kind
 from rostra.server.state.engine.rows import MemberRow, read_row
 from rostra.server.state.membership.cluster import Members
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
+from rostra.wire.values.shell import shell_words
 
 #: How long to wait for the server to report the age of the member list.
 HOW_OLD_S = 1.0
@@ -184,8 +185,8 @@ def _own_server(wan_name: str, own: str) -> str:
     if datacenter != own:
         raise HttpError(
             500,
-            f"only {datacenter} can remove its servers: run `rostra force-leave {name}` there. To remove the whole"
-            f" datacenter, run `rostra link remove {datacenter}` here",
+            f"only {datacenter} can remove its servers: run `rostra force-leave {shell_words(name)}` there. To remove"
+            f" the whole datacenter, run `rostra link remove {shell_words(datacenter)}` here",
         )
     return name
 

@@ -6,8 +6,6 @@ conditional on the object's ModifyIndex, which is read before the history, so it
 
 from __future__ import annotations
 
-import shlex
-
 from msgspec.structs import replace
 
 from rostra.acl.intention import split_source
@@ -31,6 +29,7 @@ from rostra.server.state.mesh.intention import DeleteIntention, Intentions, SetI
 from rostra.server.state.mesh.peer_intention import DeletePeerIntention, PeerIntentions, SetPeerIntention
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.values.durations import format_time
+from rostra.wire.values.shell import shell_words
 
 
 async def roll_back(
@@ -136,7 +135,7 @@ async def check_jwt(request: Request, selection: Selection, point: Point) -> Non
                 flags += [f"-kind={INTENTIONS}", f"-name={selection.name}"]
                 raise Conflict(
                     f"{INTENTIONS}/{selection.name} required a JWT then, and does not now, so nothing was rolled back."
-                    f" To restore the whole entry: rostra config rollback {shlex.join(flags)}"
+                    f" To restore the whole entry: rostra config rollback {shell_words(*flags)}"
                 )
 
 

@@ -22,6 +22,7 @@ from rostra.agent.doctor.judges.verdict import (
     not_applicable,
 )
 from rostra.wire.values.address import split_host_port, split_optional_port
+from rostra.wire.values.shell import shell_words
 from rostra.wire.values.text import some_of
 
 #: Logins, tokens and certificates depend on the clock.
@@ -99,7 +100,7 @@ def leader(facts: Facts) -> Verdict:
         return []
     problem = "the agent knows no leader, so all writes fail"
     own_name = facts.config.node_name if facts.config is not None and facts.config.server else ""
-    admit = f"run `rostra operator raft add-peer {own_name}` there"
+    admit = f"run `rostra operator raft add-peer {shell_words(own_name)}` there"
     admit = f"if `rostra operator raft list-peers` on another server shows this server as waiting, {admit}"
     if led := next((one for one in facts.servers or () if one.has_leader), None):
         is_unadmitted = own_name and not led.counts_us_as_server

@@ -18,6 +18,7 @@ from rostra.agent.doctor.judges.verdict import (
     no_api,
     not_applicable,
 )
+from rostra.wire.values.shell import shell_words
 
 #: Fraction of a certificate's lifetime. Agents renew theirs before 0.9.
 RENEWED_BY = 0.92
@@ -93,10 +94,10 @@ def agent_permissions(facts: Facts) -> Verdict:
 def _lacking(permission: str, datacenter: str) -> Problem:
     resource, _, name = permission.partition(":write on ")
     if resource == "node":
-        create = f"rostra acl token create -node-identity {name}:{datacenter}"
+        create = f"rostra acl token create -node-identity {shell_words(name)}:{shell_words(datacenter)}"
         return Problem(
             f"the agent's token lacks {permission}", f"`{create}`, then `rostra acl set-agent-token agent TOKEN`"
         )
-    create = f"rostra acl token create -service-identity {name}"
+    create = f"rostra acl token create -service-identity {shell_words(name)}"
     fix = f"`{create}`, set it as `token` in the service definition, then `rostra reload`"
     return Problem(f"the token that registers {name} is invalid or lacks {permission}", fix)

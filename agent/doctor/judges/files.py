@@ -13,6 +13,7 @@ from rostra.agent.doctor.facts import (
     User,
 )
 from rostra.agent.doctor.judges.verdict import NAMED_MAX, NO_CONFIG, NotRun, Problem, Verdict, not_applicable
+from rostra.wire.values.shell import shell_words
 from rostra.wire.values.text import some_of
 
 SPACE_MIN_BYTES = 200 << 20
@@ -100,7 +101,7 @@ def secrets(facts: Facts) -> Verdict:
         if file.mode & others:
             closed = "0600" if file.is_key else "o-rwx"
             message = f"{file.path} contains a secret and is readable by other users"
-            faults.append(Problem(message, f"chmod {closed} {file.path}"))
+            faults.append(Problem(message, f"chmod {closed} {shell_words(file.path)}"))
     return faults
 
 
@@ -109,7 +110,10 @@ def data_owner(facts: Facts) -> Verdict:
     if user is None or facts.config is None:
         return _NO_DATA
     foreign = [file.path for file in facts.data_files if file.uid != user.uid and "/lost+found" not in file.path]
-    fix = f"chown -R {user.name} {facts.config.data_dir}, and start the agent only as {user.name}"
+    fix = (
+        f"chown -R {shell_words(user.name)} {shell_words(facts.config.data_dir)}, and start the agent only as"
+        f" {user.name}"
+    )
     return (
         [Problem(f"{some_of(foreign, NAMED_MAX)}: not owned by the agent's user {user.name}", fix)] if foreign else []
     )

@@ -19,6 +19,7 @@ from rostra.agent.xds.filters.application_probe import error_file
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.network.listeners import tcp_listeners
 from rostra.wire.values.address import host_port, pack_address
+from rostra.wire.values.shell import shell_words
 
 POLL_S = 3.0
 
@@ -45,7 +46,8 @@ async def report_port_conflicts(envoys: Envoys) -> None:
         for proxy_id, host, port in sorted(before & found):
             envoys.port_conflicts.setdefault(proxy_id, []).append(
                 f"another process, such as another agent's Envoy, also listens on {host_port(host, port)} and takes"
-                f" connections from this proxy. Find it with `ss -ltnp sport = :{port}`, and change one of the ports"
+                f" connections from this proxy. Find it with `ss -ltnp sport = :{shell_words(port)}`, and change one of"
+                " the ports"
             )
 
 

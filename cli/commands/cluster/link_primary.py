@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import Any
 
 from rostra.cli.api import path
@@ -12,6 +11,7 @@ from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.outage import without_servers
 from rostra.cli.output import columns, say, warn
 from rostra.wire.conventions.site_changes import SiteChanges, describe, to_json
+from rostra.wire.values.shell import shell_words
 
 #: Above the agent's limit for a promotion or a comparison with the primary.
 _WAIT_S = 70.0
@@ -41,7 +41,7 @@ def _promote(call: Call) -> int:
     else:
         say(
             f"To make {previous} a secondary, run `rostra link follow` there with this datacenter's name.",
-            f"If it is gone for good, run: rostra link remove {previous}",
+            f"If it is gone for good, run: rostra link remove {shell_words(previous)}",
         )
     return 0
 
@@ -63,7 +63,7 @@ def _follow(call: Call) -> int:
     if not result["Done"]:
         raise Failed(
             f"Nothing was changed. Repeat in {name} the changes and deletions that you want to keep, and then run:"
-            f" rostra link follow -force {name}",
+            f" rostra link follow -force {shell_words(name)}",
             2,
         )
     say(f"This datacenter now follows {name} (epoch {result['Epoch']}).")
@@ -114,10 +114,10 @@ def _described(override: dict[str, Any]) -> tuple[str, str]:
     """Return what an override blocks, and the command that has the same effect in all datacenters."""
     if override["Kind"] == "token":
         accessor = override["AccessorID"]
-        return f"token {accessor}", shlex.join(["rostra", "acl", "token", "delete", f"-accessor-id={accessor}"])
+        return f"token {accessor}", shell_words("rostra", "acl", "token", "delete", f"-accessor-id={accessor}")
     pair = override["SourceName"], override["DestinationName"]
     end_of_flags = ["--"] if any(name.startswith("-") for name in pair) else []
-    command = shlex.join(["rostra", "intention", "create", "-deny", "-replace", *end_of_flags, *pair])
+    command = shell_words("rostra", "intention", "create", "-deny", "-replace", *end_of_flags, *pair)
     return " => ".join(pair), command + ("  # more specific intentions still win" if "*" in pair else "")
 
 

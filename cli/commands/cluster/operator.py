@@ -11,6 +11,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.cluster import cluster_ca
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, joined, note, say, warn
+from rostra.wire.values.shell import shell_words
 
 _RAFT = path("operator", "raft", "configuration")
 _PEER = path("operator", "raft", "peer")
@@ -63,7 +64,7 @@ def _list_peers(call: Call) -> None:
     for server in waiting:  # on stderr: scripts count the lines of the table
         name = server["Node"]
         which = name if names.count(name) == 1 else f"-id={server['ID']}"
-        step = server.get("Problem") or f"rostra operator raft add-peer {which}"
+        step = server.get("Problem") or f"rostra operator raft add-peer {shell_words(which)}"
         heard = f", last seen {server['LastHeard']} ago" if server.get("LastHeard") else ""
         note(f"{name} ({server['Address']}, id {server['ID']}{heard}) is waiting to be admitted: {step}")
 
@@ -338,7 +339,7 @@ def _revocation_details(name: str, report: Mapping[str, Any]) -> Iterator[str]:
     if report["OmittedTokens"]:
         yield f"{report['OmittedTokens']} more tokens are not listed."
     for token_id in report["ValidJoinTokens"]:
-        yield f"The host's join token still admits nodes. Revoke it: rostra join-token revoke {token_id}"
+        yield f"The host's join token still admits nodes. Revoke it: rostra join-token revoke {shell_words(token_id)}"
 
 
 def _token_line(token: Mapping[str, Any]) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import socket
 import time
 import uuid
@@ -29,6 +28,7 @@ from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.parsing.inputs import read_secret
 from rostra.wire.conventions.site_changes import describe, to_json
+from rostra.wire.values.shell import shell_words
 
 if TYPE_CHECKING:
     from rostra.agent.config import Config
@@ -152,10 +152,10 @@ def _show_next_steps(call: Call, still_valid: Sequence[str]) -> None:
     say("", *describe_closed_locks())
     if not call["start"]:
         say("", "Start the server, or its systemd units:", "")
-        say(f"    rostra agent -config-dir={shlex.quote(call['config-dir'])}")
+        say(f"    rostra agent -config-dir={shell_words(call['config-dir'])}")
     if still_valid:
         say("", "These agent tokens of the lost servers are still valid. Delete each once no agent uses it:", "")
-        say(*(f"    rostra acl token delete -accessor-id={accessor}" for accessor in still_valid))
+        say(*(f"    rostra acl token delete -accessor-id={shell_words(accessor)}" for accessor in still_valid))
 
 
 def _warn_of_new_address(config: Config, rebuild: Rebuild) -> None:

@@ -14,6 +14,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag, unsupported
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, joined, note, say, warn
 from rostra.wire.values.address import split_host_port
+from rostra.wire.values.shell import shell_words
 
 #: Flags that set an API field directly.
 _FIELDS = {"name": "Name", "id": "ID", "address": "Address", "kind": "Kind", "socket": "SocketPath"}
@@ -42,7 +43,7 @@ def _register(call: Call) -> None:
         if accessor and reason and "'mesh:write'" in reason:
             note("-create-token does not grant mesh:write. Run these commands, then register the service again:")
             note("  rostra acl policy create -name=mesh-gateway -rules='mesh = \"write\"'")
-            note(f"  rostra acl token update -id={accessor} -append-policy-name=mesh-gateway")
+            note(f"  rostra acl token update -id={shell_words(accessor)} -append-policy-name=mesh-gateway")
         about_token = f" ({outcome} token with AccessorID {accessor})" if outcome else ""
         say(f"Registered service: {service['Name']}{about_token}")
     deadline = time.monotonic() + call["wait"]
@@ -76,7 +77,7 @@ def _why_unhealthy(call: Call, node: str, service_id: str) -> str:
     if not any(
         one["Service"]["ID"] == service_id and node.lower() in ("", one["Node"]["Node"].lower()) for one in listed
     ):
-        return f"the catalog does not list {service_id} as passing; see `rostra explain service {name}`"
+        return f"the catalog does not list {service_id} as passing; see `rostra explain service {shell_words(name)}`"
     return ""
 
 

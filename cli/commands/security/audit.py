@@ -15,6 +15,7 @@ from rostra.cli.output import as_json, columns, note, say
 from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.runtime.observability.escape import escape
 from rostra.runtime.parsing.inputs import InputError, read_lines, read_pem
+from rostra.wire.values.shell import shell_words
 
 #: How long a server may search its files before it sends the first line.
 SILENT_S = 300.0
@@ -77,7 +78,7 @@ def _export(call: Call) -> None:
             partial.rename(target)
     finally:
         partial.unlink(missing_ok=True)
-    say(f"{count} entries in {target}. Verify them on any host with: rostra audit verify {target}")
+    say(f"{count} entries in {target}. Verify them on any host with: rostra audit verify {shell_words(target)}")
 
 
 def _verify(call: Call) -> int:

@@ -27,6 +27,7 @@ from rostra.cli.commands.shared.serving import refusals_in, status_of, usable_in
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed, UsageError
 from rostra.wire.conventions.serving import serves
+from rostra.wire.values.shell import shell_words
 
 FAILED = 2
 PATH_CHARS_MAX = 2048
@@ -218,7 +219,7 @@ def _state(proxy: Json) -> Iterator[Result]:
     limits = tuple(one["Reason"] for one in proxy.get("LimitsReached", ()))  # reported with the test traffic
     problems = [one for one in proxy["Problems"] if not one.startswith(limits)]
     for problem in filterfalse(_OF_OTHER_SITE.match, filterfalse(_OF_AUTHORIZER.match, problems)):
-        fix = f"correct this; `rostra proxy status {service}` shows the result within seconds"
+        fix = f"correct this; `rostra proxy status {shell_words(service)}` shows the result within seconds"
         yield Result(FAIL, "configuration", problem, fix)
     if _is_updating(proxy):
         yield Result(SKIP, "configuration", "Envoy has not responded to the latest update", "run this command again")
@@ -256,7 +257,10 @@ def _in_catalog(check: _Check, name: str) -> Iterator[Result]:
     if any(row["ServiceID"] == proxy["ID"] and row["Node"].lower() == proxy["Node"].lower() for row in rows):
         yield Result(OK, "catalog", f"registered on node {proxy['Node']}")
     else:
-        fix = f"`rostra explain service {proxy['Service']}` and the agent's log say why the servers refuse it"
+        fix = (
+            f"`rostra explain service {shell_words(proxy['Service'])}` and the agent's log say why the servers refuse"
+            " it"
+        )
         yield Result(FAIL, "catalog", f"{proxy['ID']} is not in the catalog, so callers cannot find it", fix)
 
 
@@ -276,7 +280,9 @@ def _health(check: _Check) -> Result:
         usable = {(row["Node"]["Node"].lower(), row["Service"]["ID"]) for row in usable_instances(check.call, service)}
         if (check.proxy["Node"].lower(), check.proxy["ID"]) not in usable and not check.call.client.was_filtered:
             return Result(FAIL, "health", found, "fix what the check reports, or give the sidecar a warning weight")
-        return Result(OK, "health", f"{found}; `rostra explain service -connect {service}` says when it gets traffic")
+        return Result(
+            OK, "health", f"{found}; `rostra explain service -connect {shell_words(service)}` says when it gets traffic"
+        )
     return Result(OK, "health", f"{len(own)} of {len(own)} checks passing" if own else "no checks are defined")
 
 
@@ -510,7 +516,10 @@ def _of_chain(check: _Check, name: str, chain: Json) -> Iterator[Result]:
         resolvers = [nodes[split["NextNode"]]["Resolver"] for split in splits if split.get("Weight")]
         ids = [one for its in resolvers for one in (its["Target"], *its.get("Failover", {}).get("Targets", ()))]
         if not any(counts[one] for one in ids):
-            fix = f"see `rostra explain service {name}`; each instance needs a sidecar and must match the subset"
+            fix = (
+                f"see `rostra explain service {shell_words(name)}`; each instance needs a sidecar and must match the"
+                " subset"
+            )
             if refusals:
                 fix = "repair that sidecar; `rostra proxy status` on its host has the details"
             if is_filtered:
@@ -543,7 +552,9 @@ def _intention(check: _Check, destination: str, protocol: str) -> Iterator[Resul
         yield Result(OK, title, "L7 permissions decide for each request")
     else:
         why = "denied by an intention" if winner else "denied by default: no intention allows it"
-        yield Result(FAIL, title, why, f"rostra intention create -replace {source} {destination}")
+        yield Result(
+            FAIL, title, why, f"rostra intention create -replace {shell_words(source)} {shell_words(destination)}"
+        )
 
 
 def healthy(call: Call, target: Json) -> int:
@@ -603,10 +614,10 @@ def _through_listener(check: _Check, upstream: Json, chain: Json, service: str, 
     # Envoy can try for longer than the test waits, with a short timeout or the listeners of an earlier release.
     if result.status == OK and connections is not None and connections == _envoy_connections(check, chain):
         why = f"the connection through {at} stayed open, but Envoy has not reached any instance"
-        result = Result(FAIL, name, why, f"run `rostra mesh check {service}` on a host of that service")
+        result = Result(FAIL, name, why, f"run `rostra mesh check {shell_words(service)}` on a host of that service")
     if result.status == OK and not target and not check.is_offline and _has_authorization(check.call, service):
         why = f"{result.found}, but the authorization service of {service} is asked only once a caller sends data"
-        result = Result(SKIP, name, why, f"run `rostra mesh check {service}` on a host of that service")
+        result = Result(SKIP, name, why, f"run `rostra mesh check {shell_words(service)}` on a host of that service")
     yield from explained(check.call, check.proxy["ID"], result, {upstream["DestinationName"], *services}, request)
 
 

@@ -14,6 +14,7 @@ from rostra.cli.commands.service_mesh.mesh_causes import explained
 from rostra.cli.commands.service_mesh.mesh_probes import Listener, Request
 from rostra.cli.commands.service_mesh.proxy import short_name
 from rostra.cli.diagnosis import FAIL, NOTE, SKIP, Result
+from rostra.wire.values.shell import shell_words
 
 #: One run sends at most this many requests and handshakes to a gateway.
 PROBES_MAX = 32
@@ -39,13 +40,16 @@ def probe(
         if not only or service.lower() in services
     ]
     if not planned:
-        fix = f"add a listener and a route, and see `rostra config read -kind {proxy['Kind']} -name {proxy['Service']}`"
+        fix = (
+            "add a listener and a route, and see"
+            f" `rostra config read -kind {shell_words(proxy['Kind'])} -name {shell_words(proxy['Service'])}`"
+        )
         yield Result(FAIL, "listeners", "the gateway has no listener with a route to test", fix)
     for at, request, service in planned[:PROBES_MAX]:
         name = f"listener {at.port}" + f" to {service}" * bool(service)
         if proxy["Kind"] == "terminating-gateway":
             if service.lower() in services and not _has_endpoints(resources, service):
-                fix = f"register it, or see `rostra explain service {service}`"
+                fix = f"register it, or see `rostra explain service {shell_words(service)}`"
                 yield Result(FAIL, f"endpoints of {service}", f"no healthy instance of {service}", fix)
             identity = service if service.lower() in services else ""  # unknown for a subset behind a wildcard
             result = mesh_probes.mesh_handshake(name, at, roots_pem, identity, request.host)

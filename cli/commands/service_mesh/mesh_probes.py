@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 import select
-import shlex
 import socket
 import ssl
 import struct
@@ -30,6 +29,7 @@ from rostra.connect_proxy.attempts import ATTEMPTS_MAX, deadline_s
 from rostra.mesh.proxy_limits import HEADERS_MAX, RESPONSE_HEADERS_KB
 from rostra.runtime.clients.client_tls import client_context, describe
 from rostra.wire.values.address import host_port
+from rostra.wire.values.shell import shell_words
 
 RESPONSE_S = 20.0
 #: The longest wait for a silent TCP connection.
@@ -205,7 +205,7 @@ def send(name: str, at: Listener, request: Request, destination: str) -> Result:
     """
     if problem := _listener_problem(name, at):
         return problem
-    fix = f"run `rostra mesh check {destination}` on a host of that service"
+    fix = f"run `rostra mesh check {shell_words(destination)}` on a host of that service"
     progress(f"Testing {name}")
     result = _send(name, at, request, fix)
     if request.protocol == "http2" and result.status == FAIL and "reset" in result.found:
@@ -214,8 +214,9 @@ def send(name: str, at: Listener, request: Request, destination: str) -> Result:
         result = second if second.status == OK else result
     if result.status == FAIL and MALFORMED.search(result.found):
         fix = (
-            f"the response is malformed: run `rostra mesh check -path={shlex.quote(request.path)} {destination}` on a"
-            " host of that service, or request it with `curl -i --raw` if the service has no sidecar"
+            "the response is malformed: run"
+            f" `rostra mesh check -path={shell_words(request.path)} {shell_words(destination)}` on a host of that"
+            " service, or request it with `curl -i --raw` if the service has no sidecar"
         )
         return result._replace(fix=fix)
     return result

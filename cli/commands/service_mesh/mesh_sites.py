@@ -6,7 +6,6 @@ peer shares nothing but its exports, so the check names the command that continu
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ from rostra.acl.intention import qualified
 from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.commands.shared import host_denies
 from rostra.cli.diagnosis import FAIL, NOTE, OK, SKIP, Result
+from rostra.wire.values.shell import shell_words
 
 FACTS = path("internal", "mesh-check")
 _READS_ALL = "set CONSUL_HTTP_TOKEN to a token that may read all services and nodes"
@@ -93,7 +93,7 @@ def _steps(facts: Json, target: Json) -> Iterator[Result]:
     name = target["Site"]
     service = target["Service"]
     title = f"endpoints of {_label(target)}"
-    see = f"see `rostra explain service {service}`"
+    see = f"see `rostra explain service {shell_words(service)}`"
     if name:
         yield from of_link(facts, name, "peer" if target["IsPeer"] else "datacenter")
         yield from _import(facts, target)
@@ -139,7 +139,7 @@ def of_link(facts: Json, name: str, named_as: str = "") -> Iterator[Result]:
         if site["TrustDomain"]:
             yield Result(OK, f"trust bundle of {name}", site["TrustDomain"])
         else:
-            fix = f"see `rostra link status {name}` here, and `rostra connect ca status` at both sites"
+            fix = f"see `rostra link status {shell_words(name)}` here, and `rostra connect ca status` at both sites"
             yield Result(FAIL, f"trust bundle of {name}", reason or "it has not arrived, or was refused", fix)
         if reason:
             yield Result(NOTE, title, reason)
@@ -156,10 +156,10 @@ def _import(facts: Json, target: Json) -> Iterator[Result]:
     elif state == "imported":
         yield Result(OK, title, "exported to this site" if target["IsPeer"] else "imported")
     elif state == "not exported":
-        export = shlex.join(["rostra", "services", "export", f"-name={service}", f"-consumer-peers={ours}"])
+        export = shell_words("rostra", "services", "export", f"-name={service}", f"-consumer-peers={ours}")
         yield Result(FAIL, title, f"not exported: {name} does not export it to this site", f"at {name}, run `{export}`")
     elif state == "over quota":
-        fix = f"export fewer services or instances at {name}; see `rostra link status {name}`"
+        fix = f"export fewer services or instances at {name}; see `rostra link status {shell_words(name)}`"
         yield Result(NOTE if target["Healthy"] else FAIL, title, f"over quota: {target['ImportReason']}", fix)
     else:
         fix = f"register {service} with a sidecar at {name}; the proxy's token needs service:read on it"
@@ -206,7 +206,7 @@ def of_gateway(client: Client, service: str) -> Iterator[Result]:
 def command_there(facts: Json, source: str, target: Json) -> str:
     """Return the instruction to continue the check at the target's site."""
     name = qualified(facts["Sites"][target["Site"]]["OurName"], source)
-    return f"at {target['Site']}, run `{shlex.join(['rostra', 'mesh', 'check', name, target['Service']])}`"
+    return f"at {target['Site']}, run `{shell_words('rostra', 'mesh', 'check', name, target['Service'])}`"
 
 
 def fix_for_request(facts: Json, source: str) -> str:
@@ -281,7 +281,7 @@ def of_source(
     elif facts["FilteredByACLs"]:
         yield Result(SKIP, title, "the token sees no healthy instance", _READS_ALL)
     else:
-        fix = f"see `rostra explain service {destination}`; each instance needs a sidecar"
+        fix = f"see `rostra explain service {shell_words(destination)}`; each instance needs a sidecar"
         yield Result(FAIL, title, "no healthy instance", fix)
     if facts["Gateways"]["Total"]:
         yield gateways_at("this site", facts["Gateways"], facts["FilteredByACLs"])

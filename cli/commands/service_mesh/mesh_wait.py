@@ -21,6 +21,7 @@ from rostra.cli.commands.shared.local_agent import CONFIG_DIR_FLAG, with_own_tok
 from rostra.cli.diagnosis import OK
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import joined, note, say
+from rostra.wire.values.shell import shell_words
 
 TIMED_OUT = 2
 TIMEOUT_S_MAX = 86_400
@@ -125,7 +126,7 @@ class _Waiter:
         from rostra.cli.commands.service_mesh.mesh_probes import Listener, Request, send
 
         name = upstream["Name"]
-        no_instance = f"no instance serves; see `rostra explain service {name}`"
+        no_instance = f"no instance serves; see `rostra explain service {shell_words(name)}`"
         if not (listener := upstream["Listener"]):
             return "" if upstream["Endpoints"] else no_instance
         is_supervised = bool({"builtin", "envoy"} & {*proxy["Engines"]})
@@ -138,7 +139,7 @@ class _Waiter:
             return ""
         if not upstream["Endpoints"]:
             return no_instance
-        command = f"rostra intention check {proxy['Service']} {name}"
+        command = f"rostra intention check {shell_words(proxy['Service'])} {shell_words(name)}"
         return f"{result.found}; the instance is unreachable or the call is denied: see `{command}`"
 
     def _has_connection(self, proxy: Json, destination: str) -> bool:

@@ -19,6 +19,7 @@ from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, note, progress, say, warn
 from rostra.mesh.rollout import Bounds, Callers, Window, is_leg, is_significant, shifted
 from rostra.wire.errors import BadRequest
+from rostra.wire.values.shell import shell_words
 
 _BEFORE = "rostra-before"
 _LOOK_S = 0.5
@@ -127,7 +128,9 @@ def _beginning(call: Call, splitter: _Splitter, subset: str, goal: float) -> tup
         if name not in subsets:
             raise Failed(f"the service-resolver of {service} has no subset {name}{did_you_mean(name, subsets)}")
     if goal and not healthy(call, {"Service": service, "ServiceSubset": subset, "Subset": subsets[subset]}):
-        raise Failed(f"{subset} of {service} has no healthy instance; `rostra explain service {service}` says why")
+        raise Failed(
+            f"{subset} of {service} has no healthy instance; `rostra explain service {shell_words(service)}` says why"
+        )
     if splitter.splits:
         return shifted(splitter.splits, service, source, 100) if source else splitter.splits, splitter.splits
     others = [name for name in subsets if name != subset]
@@ -187,7 +190,7 @@ def _watch(
     note(
         f"Stopped at {step}: {excess or why}.",
         *(f"  {line}" for line in callers.lines()),
-        f"The weights stay as they are. To undo them, run: rostra traffic rollback {splitter.service}",
+        f"The weights stay as they are. To undo them, run: rostra traffic rollback {shell_words(splitter.service)}",
     )
     return 3, baseline
 

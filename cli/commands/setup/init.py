@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import signal
 import socket
 import subprocess
@@ -26,6 +25,7 @@ from rostra.cli.output import despite_output_errors, joined, say
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.parsing.inputs import STDIN, read_secret
 from rostra.wire.values.address import host_port
+from rostra.wire.values.shell import shell_words
 
 if TYPE_CHECKING:
     from rostra.agent.config import Config
@@ -187,7 +187,7 @@ def _prepare_bootstrap(call: Call, file: Path, data_dir: Path) -> tuple[Client, 
         raise Failed(  # the agent would use up its link token, and then refuse to bootstrap ACLs
             f"{file.parent} sets primary_datacenter to {primary}, but a secondary cannot create the first ACL tokens:"
             " remove primary_datacenter and link_token, and run rostra init again. Then run `rostra link establish`"
-            f" and `rostra link follow {primary}` (see docs/guides/datacenters.md)"
+            f" and `rostra link follow {shell_words(primary)}` (see docs/guides/datacenters.md)"
         )
     client = _client_of(call, config)
     try:
@@ -220,12 +220,12 @@ def _first_tokens(call: Call, client: Client, agent: Process, node: str, *, has_
 def _say_next_steps(call: Call, file: Path, client: Client) -> None:
     token_file = call["management-token-file"]
     variables = [
-        f"CONSUL_HTTP_TOKEN_FILE={shlex.quote(os.path.abspath(token_file))}"
+        f"CONSUL_HTTP_TOKEN_FILE={shell_words(os.path.abspath(token_file))}"
         if token_file
         else "CONSUL_HTTP_TOKEN=TOKEN"
     ]
     if client.address != "http://127.0.0.1:8500":
-        variables.append(f"CONSUL_HTTP_ADDR={shlex.quote(client.address)}")
+        variables.append(f"CONSUL_HTTP_ADDR={shell_words(client.address)}")
     steps = [] if call["run"] or call["start"] else [f"Start the agent, or its systemd units: {_start(file)}"]
     steps += [
         f"Use the management token: export {' '.join(variables)}",
@@ -338,7 +338,7 @@ def _run_in_foreground(agent: Process) -> int:
 
 
 def _start(file: Path) -> str:
-    return f"rostra agent -config-dir={shlex.quote(str(file.parent))}"
+    return f"rostra agent -config-dir={shell_words(str(file.parent))}"
 
 
 def _write(file: Path, call: Call, data_dir: Path, node: str, datacenter: str, **settings: object) -> None:

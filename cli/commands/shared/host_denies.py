@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -14,6 +13,7 @@ from rostra.cli.commands.shared.local_agent import SOCKET_FLAG, as_root
 from rostra.cli.diagnosis import FAIL, NOTE, Result
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import columns, note, say, warn
+from rostra.wire.values.shell import shell_words
 
 #: The advice for a deny that needs the servers.
 WITHOUT_SERVERS = (
@@ -44,7 +44,7 @@ class Blocked(NamedTuple):
 
     @property
     def remedy(self) -> str:
-        commands = (shlex.join(["rostra", "intention", "unblock", *pair]) for pair in self._pairs)
+        commands = (shell_words("rostra", "intention", "unblock", *pair) for pair in self._pairs)
         return f"as root on each such host: {'; '.join(commands)}"
 
     @property

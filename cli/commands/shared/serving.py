@@ -9,6 +9,7 @@ from rostra.cli.api import Json, path
 from rostra.cli.command import Call
 from rostra.cli.errors import Failed
 from rostra.wire.conventions.serving import USABLE, serves, worst_status
+from rostra.wire.values.shell import shell_words
 from rostra.wire.values.text import first_lines
 
 REFUSALS_SHOWN_MAX = 3
@@ -53,7 +54,7 @@ def unattached_proxies(call: Call, service_id: str) -> Iterator[str]:
             if is_for_it and not is_attached:
                 yield (
                     f'{proxy_id} stays in the mesh: register it with destination_service_id = "{service_id}",'
-                    f" or run `rostra maint -enable -service={proxy_id}`"
+                    f" or run `rostra maint -enable -service={shell_words(proxy_id)}`"
                 )
 
 

@@ -5,11 +5,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import uuid
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rostra.cli.api import ApiError, Client, path
@@ -43,7 +46,7 @@ def upcoming_changes(config: Config, token: str = "") -> list[str]:
     client = _earlier_agent(config, token)
     if client is None and not is_from_earlier_release(config.data_dir):
         return []
-    changes = list(_of_settings(config))
+    changes = [*_of_settings(config), *_some(_of_stored_scripts(config))]
     if client is None:
         return [*changes, "the agent does not run, so its proxies and the cluster's data were not examined"]
     unread = []
@@ -100,7 +103,7 @@ def _subjects(config: Config) -> dict[str, Callable[[Client, Config], Iterator[s
         "auth methods": _of_auth_methods,
         "prepared queries": _of_queries,
     }
-    return of_host | of_cluster if config.server else of_host
+    return {**of_host, **of_cluster} if config.server else of_host
 
 
 def _some(changes: Iterable[str]) -> list[str]:
@@ -138,6 +141,24 @@ def _of_settings(config: Config) -> Iterator[str]:
 
 def _allows_origins(header: str) -> bool:
     return header.lower() == "access-control-allow-origin"
+
+
+def _of_stored_scripts(config: Config) -> Iterator[str]:
+    """Name the script checks that were registered over HTTP before scripts were disabled. No response lists them."""
+    from rostra.runtime.storage import damaged_files
+
+    for directory in ("checks", "services") if not config.enable_script_checks else ():
+        for file in Path(config.data_dir, directory).glob("*.json"):
+            with suppress(damaged_files.Damaged):  # `doctor` reports it
+                for check_id in damaged_files.read(file, _script_checks) or ():
+                    step = f"delete {file}" if directory == "checks" else "register its service again without it"
+                    yield f"the stored script check {check_id} will be critical, because scripts are off: first {step}"
+
+
+def _script_checks(data: bytes) -> list[str]:
+    kept = json.loads(data)
+    checks = (kept.get("spec", {}), *kept.get("checks", ()))
+    return [check["id"] for check in checks if check.get("type") in ("script", "docker")]
 
 
 def _of_access(client: Client, config: Config) -> Iterator[str]:
@@ -193,7 +214,7 @@ def _of_proxies(client: Client, config: Config) -> Iterator[str]:
 def _of_guard(client: Client, config: Config) -> Iterator[str]:
     if client.get(path("operator", "guard")).items() >= _DEFAULT_GUARD.items():
         yield (
-            "the health guard will turn off when the feature level rises, unless someone has set it. To keep it, run"
+            "the health guard will turn off when the feature level rises. To keep it, then run"
             " `rostra operator guard set-config -percent=50`"
         )
 

@@ -17,6 +17,7 @@ from rostra.cli.command import AGENT_FLAGS, ALL_KEYS, FORMAT, Call, Command, Fla
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, diff_line, joined, note, say
 from rostra.runtime.observability.escape import escape
+from rostra.wire.values.shell import shell_words
 
 #: The limits on the rows of a preview, and on the characters of a value in a table.
 _CHANGES_MAX = 100
@@ -112,10 +113,8 @@ def _policy(call: Call) -> _Target:
 
 def command_line(call: Call, command: str, *words: str) -> str:
     """Return a command for a hint. It names the same agent and datacenter, because an index is valid only there."""
-    import shlex
-
     flags = [f"-{name}={call[name]}" for name in _REPEATED_FLAGS if call[name]]
-    return escape(f"rostra {command} {shlex.join([*flags, *words])}")
+    return escape(f"rostra {command} {shell_words(*flags, *words)}")
 
 
 def time_of(call: Call, flag: str) -> str:

@@ -11,6 +11,7 @@ from rostra.cli.errors import Failed, failing
 from rostra.cli.outage import without_servers
 from rostra.cli.output import columns, note, say, warn
 from rostra.wire.conventions.serving import PREFERRED, USABLE
+from rostra.wire.values.shell import shell_words
 
 
 def _service(call: Call) -> int:
@@ -23,7 +24,7 @@ def _service(call: Call) -> int:
         "node-meta": [f"{key}:{value}" for key, value in call["node-meta"].items()] or None,
         "filter": call["filter"] or None,
     }
-    advice = f"without servers, `rostra explain dns {name}.service.consul` shows what this host knows"
+    advice = f"without servers, `rostra explain dns {shell_words(name)}.service.consul` shows what this host knows"
     with failing(f"Error explaining service {name!r}"), without_servers(advice):
         call.client.notes_datacenters = False
         response = call.client.get(path("health", "connect" if call["connect"] else "service", name), query)
@@ -46,7 +47,10 @@ def _service(call: Call) -> int:
 def _show_other_clients(call: Call, name: str, candidates: list[dict[str, Any]]) -> None:
     """Say where DNS or the mesh uses instances that the health API omits."""
     if call["passing"] and any(one["Status"] == "warning" for one in candidates):
-        note(f"DNS and the mesh can use instances with a warning: see `rostra explain service -connect {name}`")
+        note(
+            "DNS and the mesh can use instances with a warning: see"
+            f" `rostra explain service -connect {shell_words(name)}`"
+        )
     warn(*still_serving(call, name, candidates))
 
 
@@ -72,8 +76,9 @@ def _show_refused(refused: list[dict[str, str]], candidates: list[dict[str, Any]
         say(
             "To fix it, give the service a token with service:write. On its node:",
             "  - If it was registered with the CLI or the API, run `rostra services register -create-token FILE`.",
-            "  - If its file is in the configuration directory, run `rostra acl token create"
-            f" -service-identity={refused[0]['ServiceName']}`, set `token` in that file, and run `rostra reload`.",
+            "  - If its file is in the configuration directory, run"
+            f" `rostra acl token create -service-identity={shell_words(refused[0]['ServiceName'])}`, set `token` in"
+            " that file, and run `rostra reload`.",
         )
 
 

@@ -22,6 +22,7 @@ from rostra.cli.commands.service_mesh.proxy import proxies_of
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import columns, note, say
 from rostra.runtime.clients.client_settings import address_from
+from rostra.wire.values.shell import shell_words
 
 #: The default TCP ports: RPC and Raft, joins and probes, HTTP, HTTPS, gRPC, gRPC with TLS, DNS.
 _PORTS = "8300,8301,8500,8501,8502,8503,8600"
@@ -65,7 +66,7 @@ def _proxy(call: Call) -> int:
     results = {}
     for proxy_id in dict.fromkeys(proxy_ids):
         if call["format"] != "json":
-            say(f"==> rostra mesh check {proxy_id} {upstream}".rstrip())
+            say(f"==> rostra mesh check {shell_words(*filter(None, (proxy_id, upstream)))}")
         results[proxy_id] = mesh.run_check(Call({**call.flags, "path": ""}, []), proxy_id, upstream)
     call.print_if_json([mesh.report(proxy_id, found) for proxy_id, found in results.items()])
     return diagnosis.exit_status([one for found in results.values() for one in found], mesh.FAILED)

@@ -16,6 +16,7 @@ from rostra.cli.migration.cluster.resources import (
     Keys,
     first_names,
     may_miss,
+    query_tokens,
     read_list,
     templated_policy,
     unsupported,
@@ -40,15 +41,6 @@ def survey(source: Client) -> Survey:
     return Survey(
         [f"Rostra cannot take over {line}" for line in refused], [*query_tokens(source), *_live_obstacles(source)]
     )
-
-
-def query_tokens(source: Client) -> Iterator[str]:
-    """Yield a note if prepared queries rely on a token of their own."""
-    if names := [row["Name"] or row["ID"] for row in source.get(path("query")) or () if row["Token"]]:
-        yield (
-            f"these prepared queries have a Token, and Rostra runs them with the caller's token: {first_names(names)}."
-            " With ACLs, first let the callers' tokens and the DNS token read their services and nodes"
-        )
 
 
 def _entries(source: Client) -> Iterator[str]:

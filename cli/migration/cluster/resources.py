@@ -704,6 +704,16 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
     yield from unsupported(source)
     if logins := sum(bool(row.get("AuthMethod")) for row in read_list(source, "acl", "tokens")):
         yield f"{logins} tokens of logins: their owners must log in again"
+    yield from query_tokens(source)
+
+
+def query_tokens(source: Client) -> Iterator[str]:
+    """Yield a note if prepared queries rely on a token of their own."""
+    if names := [row["Name"] or row["ID"] for row in source.get(path("query")) or () if row["Token"]]:
+        yield (
+            f"these prepared queries have a Token, and Rostra runs them with the caller's token: {first_names(names)}."
+            " With ACLs, first let the callers' tokens and the DNS token read their services and nodes"
+        )
 
 
 def unsupported(source: Client) -> Iterator[str]:

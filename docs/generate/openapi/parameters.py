@@ -24,8 +24,8 @@ TYPES = {
     ),
     **each(
         BOOLEAN,
-        "connect create-token denied details draining enable expanded explain global live local local-only passing pem"
-        " replace-existing-checks report",
+        "check-revocations connect create-token denied details draining enable expanded explain global live local"
+        " local-only passing pem replace-existing-checks report",
     ),
     **each(UNSIGNED, "cas days flags index limit relay-factor size-mib version versions"),
     **each(DURATION | {"pattern": r"^([0-9]+(\.[0-9]+)?(ns|us|ms|s|m|h))+$"}, "max_stale wait"),

@@ -83,6 +83,7 @@ from rostra.wire.methods.links import (
     RemovalEffects,
     WanAddress,
 )
+from rostra.wire.values.shell import shell_words
 
 log = get("link")
 
@@ -210,7 +211,7 @@ class Linking:
         node = self._node
         token = parse_link_token(str(args["token"]))
         name = token.issuer
-        again = f"run `rostra link create {node.datacenter}` in {token.issuer}"
+        again = f"run `rostra link create {shell_words(node.datacenter)}` in {token.issuer}"
         if token.cluster_id == node.cluster_id:
             raise BadRequest(f"this cluster created the link token: use it in {token.invited}")
         if token.invited != node.datacenter:
@@ -259,7 +260,7 @@ class Linking:
         if addresses:
             raise UnknownToken(
                 f"{token.issuer} does not know the link token: it was replaced by a newer one, or its link was removed;"
-                f" run `rostra link create {token.invited}` there again"
+                f" run `rostra link create {shell_words(token.invited)}` there again"
             )
         reasons = "; ".join(error.message for error in errors.values())
         raise NoLeader(f"no server of {token.issuer} took the link token: {reasons}")
@@ -308,7 +309,7 @@ class Linking:
                 await record_ending(node, row, REMOVED)
             return removed
         fields = self._asked_fields(reply, name, server.cluster_id, address)
-        hint = f"run `rostra link accept {node.datacenter}` in {name}"
+        hint = f"run `rostra link accept {shell_words(node.datacenter)}` in {name}"
         if token:
             hint += ", or set acl.tokens.replication to a token that has acl:write there; the current one has not"
         if reply.state == WAITING:
@@ -417,7 +418,8 @@ class Linking:
         if row is not None and row.state == WAITING and not set(row.ca_pems) <= set(card["ca_pems"]):
             raise Conflict(
                 f"a request in the name of {name} is already waiting, but with another link CA. Do not accept it: run"
-                f" `rostra link remove {name}` in {here}, and link with a token from `rostra link create {name}`"
+                f" `rostra link remove {shell_words(name)}` in {here}, and link with a token from"
+                f" `rostra link create {shell_words(name)}`"
             )
 
     def _may_replicate(self, token: str) -> bool:
@@ -449,7 +451,7 @@ async def admit_link(node: ServerNode, command: AdmitLink) -> str:
         return state
     state = await node.own_write(command)
     if state == WAITING:
-        hint = f"to accept it, run `rostra link accept {row.name}`"
+        hint = f"to accept it, run `rostra link accept {shell_words(row.name)}`"
         log.warn("a link is waiting", datacenter=row.name, cluster=row.cluster_id, hint=hint)
     elif state != REMOVED and not row.create_index:
         log.info("added a link", datacenter=row.name, by=command.introducer or command.made_by)

@@ -19,6 +19,7 @@ from rostra.server.state.federation.link_withdrawal import ENDED_MAX, WITHDRAWAL
 from rostra.server.state.federation.primary import followed
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.links import RemovalEffects
+from rostra.wire.values.shell import shell_words
 
 #: The keys of the card: a list of cluster IDs, and {the name of a link: its sponsor, or ""}.
 ENDED_KEY = "ended_links"
@@ -78,7 +79,7 @@ class Withdrawals:
             return effects
         for other in sponsored_by(tables, name):
             link = f"The link to {other}, which was introduced,"
-            remedy = f"run `rostra link remove {other}`"
+            remedy = f"run `rostra link remove {shell_words(other)}`"
             if row.is_datacenter and min(row.level, tables.links.rows[other].level) >= WITHDRAWAL_LEVEL:
                 effects["removed"].append(
                     f"{link} is removed once {name} is told. If {name} is lost, it stays; to remove it, {remedy}."
@@ -94,7 +95,7 @@ class Withdrawals:
         """Add to `effects` what becomes of the link from the site `other` to the removed site `row`."""
         tables = self._node.tables
         link = f"The link between {row.name} and {other.name}"
-        remedy = f"to remove it, run `rostra link remove {row.name}` in {other.name}"
+        remedy = f"to remove it, run `rostra link remove {shell_words(row.name)}` in {other.name}"
         sponsors = (self._connections.received_card(other.name) or {}).get(SPONSORS_KEY)
         is_reachable = other.state == ACTIVE and self._connections.rtt_s(other.name) is not None
         if not isinstance(sponsors, dict) or not (is_reachable or row.name in sponsors):

@@ -8,6 +8,7 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.federation.link import TERMINATED, LinkRow, SetLink
 from rostra.server.state.federation.link_admission import REMOVED
 from rostra.server.state.federation.link_withdrawal import WITHDRAWAL_LEVEL, TerminateLink, WithdrawLink, sponsored_by
+from rostra.wire.values.shell import shell_words
 
 log = get("link")
 
@@ -37,9 +38,12 @@ async def record_ending(node: ServerNode, row: LinkRow, ending: str) -> None:
     can_withdraw = node.tables.level >= WITHDRAWAL_LEVEL
     if ending == WITHDRAWN and (not can_withdraw or await withdraw(node, row, row.name)):
         return
-    reason = f"{row.name} has removed the link; run `rostra link remove {row.name}`, or link again"
+    reason = f"{row.name} has removed the link; run `rostra link remove {shell_words(row.name)}`, or link again"
     if row.is_peer:
-        reason = f"the peer has deleted the peering; run `rostra peering delete -name {row.name}`, or peer again"
+        reason = (
+            f"the peer has deleted the peering; run `rostra peering delete -name {shell_words(row.name)}`, or peer"
+            " again"
+        )
     command: SetLink | TerminateLink
     if ending == REMOVED and can_withdraw and not row.is_peer:
         command = TerminateLink(row.name, row.create_index, reason)

@@ -26,6 +26,7 @@ from rostra.wire.methods.links import LinkView
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import RpcClient, Served
 from rostra.wire.transport.frames import unpack_first
+from rostra.wire.values.shell import shell_words
 
 log = get("link")
 
@@ -308,13 +309,14 @@ def primary_conflict(tables: Lookups, link: LinkRow) -> str:
     if is_shared and older.is_primary and newer.epoch > older.epoch and newer.primary != older.site:
         return (
             f"two primaries: {newer.primary} was promoted (epoch {newer.epoch}), but {older.site} still acts as the"
-            f" primary (epoch {older.epoch}); run `rostra link follow {newer.primary}` in {older.site}"
+            f" primary (epoch {older.epoch}); run `rostra link follow {shell_words(newer.primary)}` in {older.site}"
         )
     if here.is_primary and there.is_primary:
         first, second = sorted((here.site, there.site))
         return (
-            f"two primaries: {first} and {second} both act as the primary; run `rostra link follow {first}` in"
-            f" {second}, or `rostra link follow {second}` in {first}"
+            f"two primaries: {first} and {second} both act as the primary; run"
+            f" `rostra link follow {shell_words(first)}` in {second}, or `rostra link follow {shell_words(second)}` in"
+            f" {first}"
         )
     return ""
 

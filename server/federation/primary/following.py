@@ -36,6 +36,7 @@ from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.conventions.local_accessor import local_accessor
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound
 from rostra.wire.methods.primary import PRIMARY_FOLLOW, Following, FollowRequest
+from rostra.wire.values.shell import shell_words
 
 log = get("link")
 
@@ -86,8 +87,8 @@ class Follows:
         primary = other.primary
         if (newer := self._succession.next_after(primary)) is not None:
             raise Conflict(
-                f"{newer.datacenter} has succeeded {name} as the primary (epoch {newer.epoch}), so this datacenter"
-                f" must not follow {name}; to go back, run `rostra link follow {name}` in {newer.datacenter}"
+                f"{newer.datacenter} has succeeded {name} as the primary (epoch {newer.epoch}), so this datacenter must"
+                f" not follow {name}; to go back, run `rostra link follow {shell_words(name)}` in {newer.datacenter}"
             )
         needs_force = self._needs_force(other)
         kept, remaining = await self._kept_tokens(other, own_secondaries)
@@ -191,7 +192,7 @@ class Follows:
         if other.lacks_own_changes and not force:
             raise Conflict(
                 f"this datacenter now follows {name}, but keeps its data, because that changed during the comparison:"
-                f" run `rostra link follow {name}` again"
+                f" run `rostra link follow {shell_words(name)}` again"
             )
         await self._accept(other)
         return other

@@ -41,6 +41,7 @@ from rostra.wire.methods.primary import (
     Promotion,
 )
 from rostra.wire.methods.replication import REPLICATION_STATUS, ReplicationStatus
+from rostra.wire.values.shell import shell_words
 
 log = get("link")
 
@@ -136,7 +137,7 @@ class Promotions:
                         return ""
             return (
                 f"{name} has not switched yet; it will once it reaches {new.datacenter} but not {previous}, or when you"
-                f" run `rostra link follow {new.datacenter}` there"
+                f" run `rostra link follow {shell_words(new.datacenter)}` there"
             )
 
         return list(filter(None, await asyncio.gather(*map(switch, names))))
@@ -171,7 +172,7 @@ class Promotions:
         except Denied as e:
             raise Denied(
                 f"{primary} refuses to hand over: {e.message}. To promote without its consent, first run"
-                f" `rostra link remove -force {primary}`"
+                f" `rostra link remove -force {shell_words(primary)}`"
             ) from None
         except Timeout:
             return f"{primary} did not respond; if it has stepped down, the promotion completes by itself"
@@ -309,13 +310,13 @@ class Survey:
 
     async def _ask_secondary(self, name: str, here: Position) -> str:
         """Record the effect on one secondary, and return the sentence that describes it."""
-        follow = f"run `rostra link follow {self._node.datacenter}` there"
+        follow = f"run `rostra link follow {shell_words(self._node.datacenter)}` there"
         try:
             async with asyncio.timeout(ASK_S):
                 there = await self._outbound.call(name, PRIMARY_POSITION, {}, self._caller)
                 stays = there["stays"] if "stays" in there else await self._is_replicating(name)
             if index_in(there["epoch"]) > here["epoch"]:
-                return f"{name} already recognizes a newer primary; see `rostra link status {name}`"
+                return f"{name} already recognizes a newer primary; see `rostra link status {shell_words(name)}`"
             is_later = there["primary"] == here["primary"] and index_in(there["index"]) > here["index"]
             is_newer = is_later and there["digest"] != here["digest"]
         except (RostraError, TimeoutError, LookupError, TypeError):

@@ -32,6 +32,7 @@ from rostra.server.state.federation.primary import PrimaryRow, has_reached_prima
 from rostra.server.state.federation.promotion import ChangePrimary
 from rostra.wire.errors import RostraError
 from rostra.wire.transport.frames import pack
+from rostra.wire.values.shell import shell_words
 
 log = get("link")
 
@@ -159,7 +160,7 @@ class Succession:
                 key=new.datacenter,
                 promoted=new.datacenter,
                 primary=own.datacenter,
-                hint=f"run `rostra link follow {new.datacenter}` in {own.datacenter}, or here",
+                hint=f"run `rostra link follow {shell_words(new.datacenter)}` in {own.datacenter}, or here",
             )
             return
         if not has_stepped_down and await self._lacks_own_changes(new):
@@ -189,7 +190,7 @@ class Succession:
             "ignoring a datacenter that claims to be the new primary but cannot prove that it was a secondary",
             key=name,
             datacenter=name,
-            hint=f"if you promoted it, run `rostra link follow {name}` here",
+            hint=f"if you promoted it, run `rostra link follow {shell_words(name)}` here",
         )
         return False
 

@@ -11,6 +11,7 @@ from rostra.server.federation.replication.protocol import Ahead, Stopped
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.federation.lineage import LINEAGE_LEVEL, Lineage, LineageRow, MarkForked, stored_lineage
 from rostra.wire.errors import NoLeader
+from rostra.wire.values.shell import shell_words
 
 
 async def check_consent(node: ServerNode, other: OtherCopy, *, has_lineage: bool) -> None:
@@ -51,7 +52,7 @@ def still_independent(primary: str) -> Stopped:
     return Stopped(
         f"primary_datacenter is {primary}, but this datacenter is independent, because it has its own data or was"
         " created by a release that ignored the setting. To keep it so, remove the setting. To take the ACLs, entries"
-        f" and intentions of {primary} instead, run `rostra link follow {primary}`"
+        f" and intentions of {primary} instead, run `rostra link follow {shell_words(primary)}`"
     )
 
 
@@ -65,7 +66,7 @@ def _is_accepted(row: LineageRow, other: OtherCopy) -> bool:
 def _choices(other: OtherCopy) -> str:
     own = other.own.site  # by name, because the primary shows this text too
     return (
-        f"To keep the data of {own}, run `rostra link promote` in {own}, and then `rostra link follow {own}` in"
-        f" {other.site}. To discard it, run `rostra link follow {other.site}` in {own}."
-        " Each command first lists what it would change"
+        f"To keep the data of {own}, run `rostra link promote` in {own}, and then"
+        f" `rostra link follow {shell_words(own)}` in {other.site}. To discard it, run"
+        f" `rostra link follow {shell_words(other.site)}` in {own}. Each command first lists what it would change"
     )

@@ -47,6 +47,7 @@ from rostra.server.state.tables import Tables
 from rostra.wire.errors import BadRequest, Conflict, Denied, Internal, NoLeader, RostraError
 from rostra.wire.rpc import Served, ServedBytes
 from rostra.wire.transport.frames import pack
+from rostra.wire.values.shell import shell_words
 
 log = get("replication")
 
@@ -132,8 +133,8 @@ class Source:
             )
         if primary := node.followed or followed(node.tables):
             raise Conflict(
-                f"{node.datacenter} is not a primary, it follows {primary}:"
-                f" run `rostra link follow {primary}` in {secondary}"
+                f"{node.datacenter} is not a primary, it follows {primary}: run"
+                f" `rostra link follow {shell_words(primary)}` in {secondary}"
             )
         if link.state == CONFLICT and not is_preview:
             raise NoLeader(f"datacenter {node.datacenter} refuses requests from {secondary}: {link.reason}")

@@ -42,7 +42,7 @@ from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, RostraError
 from rostra.wire.methods import Done
 from rostra.wire.methods.ca import CA_REPORT_SITE_ROOTS, SiteRootsReport
-from rostra.wire.values.shell import shell_command
+from rostra.wire.values.shell import shell_words
 
 log = get("site-trust")
 
@@ -209,12 +209,12 @@ def _not_pinned(site: str, announced: str, pinned: str) -> str:
     return (
         f"the trust bundle of {site} is refused, because its trust domain is {announced} and this link is pinned to"
         f" {pinned}. If the trust domain has really changed, as after a restore of another cluster's snapshot, run"
-        f" `rostra link remove {site}` and make the link again"
+        f" `rostra link remove {shell_words(site)}` and make the link again"
     )
 
 
 def _taken(site: str, trust_domain: str, owner: str) -> str:
-    removal = f". If the domain is not that of {owner}, run `{shell_command('rostra link remove', owner)}`"
+    removal = f". If the domain is not that of {owner}, run `rostra link remove {shell_words(owner)}`"
     return (
         f"mesh calls to and from {site} are refused, because it has the same trust domain as"
         f" {owner or 'this datacenter'} ({trust_domain}), as after a restore of one snapshot or a migration of one"

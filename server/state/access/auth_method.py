@@ -30,7 +30,7 @@ from rostra.server.state.federation.primary_owned import is_own_token
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
-from rostra.wire.values.shell import shell_command
+from rostra.wire.values.shell import shell_words
 
 SELECTOR_CHARS_MAX = 2048
 #: The lifetime of an OIDC login's token, if its auth method has no `MaxTokenTTL`.
@@ -198,7 +198,7 @@ class DeleteMethod(Struct, AclCommand, frozen=True):
             return
         primary = followed(tables)
         more = f" and {len(staying) - _NAMED_MAX} more" if len(staying) > _NAMED_MAX else ""
-        command = shell_command("rostra acl auth-method delete", f"-datacenter={primary}", f"-name={self.name}")
+        command = f"rostra acl auth-method delete -datacenter={shell_words(primary)} -name={shell_words(self.name)}"
         raise Conflict(
             f"nothing was deleted, because these global tokens of the auth method {self.name} would stay valid:"
             f" {', '.join(staying[:_NAMED_MAX])}{more}. Delete each with `rostra acl token delete`, or run `{command}`,"

@@ -36,6 +36,7 @@ from rostra.server.state.engine.transaction import (
 )
 from rostra.server.state.federation.link import ACCEPTED
 from rostra.wire.errors import Conflict
+from rostra.wire.values.shell import shell_words
 
 #: The part of an import that holds a service's instances.
 SERVICE = "service"
@@ -383,7 +384,7 @@ class ImportStatuses(Struct, PublicQuery, UnfilteredQuery, frozen=True):
 def _reason(state: str, site: str, service: str) -> str:
     return {
         NOT_EXPORTED: f"{site} does not export {service} to this site: add it to `exported-services` there",
-        UNKNOWN: f"nothing about {service} has arrived from {site} yet: see `rostra link status {site}`",
+        UNKNOWN: f"nothing about {service} has arrived from {site} yet: see `rostra link status {shell_words(site)}`",
         OVER_QUOTA: f"{site} exports more than the quota of a link, so instances of {service} may be missing",
     }.get(state, "")
 

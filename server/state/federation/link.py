@@ -16,6 +16,7 @@ from rostra.server.state.engine.resource import Resource, Table
 from rostra.server.state.engine.transaction import PublicQuery, ServerCommand, Tx, UnfilteredQuery, View
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.values.shell import shell_words
 
 WATCH_KEY = "table:links"
 LINKS_MAX = 64
@@ -154,7 +155,8 @@ def put_link(tx: Tx, row: LinkRow) -> None:
         raise Conflict(f"this datacenter already has {LINKS_MAX} links, which is the limit")
     if old is not None and old.cluster_id not in ("", row.cluster_id):
         raise Conflict(
-            f"another cluster is already linked as {row.name}; if it is gone, run `rostra link remove {row.name}` first"
+            f"another cluster is already linked as {row.name}; if it is gone, run"
+            f" `rostra link remove {shell_words(row.name)}` first"
         )
     if old is not None and old.is_peer != row.is_peer:
         raise Conflict(f"the link {row.name} cannot change between a peering and a federation: remove it first")

@@ -30,6 +30,7 @@ from rostra.server.state.federation.link_withdrawal import record_end
 from rostra.server.state.federation.primary import followed
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict, Denied, NotFound
+from rostra.wire.values.shell import shell_words
 
 TTL_MAX_MS = 30 * 86_400_000
 #: The limit on links that wait for an operator.
@@ -85,7 +86,9 @@ class SetLinkToken(Struct, ServerCommand, frozen=True):
         old = tx.tables.links.get(self.name)
         _check_no_peer(old)
         if old is not None and old.state in ACCEPTED:
-            raise Conflict(f"a link to {self.name} exists; to replace it, run `rostra link remove {self.name}` first")
+            raise Conflict(
+                f"a link to {self.name} exists; to replace it, run `rostra link remove {shell_words(self.name)}` first"
+            )
         if not 0 < self.expires_ms - tx.at_ms <= TTL_MAX_MS:
             raise BadRequest("a link token is valid for 30 days at most")
         replace_link(tx, LinkRow(self.name, PENDING, reason=self.reason))
@@ -119,7 +122,7 @@ class UseLinkToken(Struct, ServerCommand, frozen=True):
     def check(self, tables: Lookups, cluster_id: str, now_ms: int) -> LinkTokenRow:
         """Return the token's row. Raises Denied if the token does not admit this cluster."""
         token = next((row for row in tables.link_tokens.rows.values() if row.id == self.id), None)
-        again = f"run `rostra link create {self.name}` again"
+        again = f"run `rostra link create {shell_words(self.name)}` again"
         if token is None:
             raise Denied(f"the link token was replaced, or its link was removed: {again}")
         if token.name in tables.peerings.rows:
@@ -178,7 +181,8 @@ class AdmitLink(Struct, ServerCommand, frozen=True):
         if old is not None and old.state in ACCEPTED:
             if not is_same:
                 raise Conflict(
-                    f"another cluster is already linked as {name}; if it is gone, run `rostra link remove {name}` first"
+                    f"another cluster is already linked as {name}; if it is gone, run"
+                    f" `rostra link remove {shell_words(name)}` first"
                 )
             origin = tables.link_origins.get(name)
             if not self.token_id or (origin is not None and origin.token_id == self.token_id):
@@ -188,11 +192,13 @@ class AdmitLink(Struct, ServerCommand, frozen=True):
         if old is not None and old.state == WAITING and is_same:
             return WAITING, None  # what an operator has looked at must be what `rostra link accept` accepts
         if old is not None and old.state != TERMINATED:
-            raise Conflict(f"another link to {name} is {old.state}; to discard it, run `rostra link remove {name}`")
+            raise Conflict(
+                f"another link to {name} is {old.state}; to discard it, run `rostra link remove {shell_words(name)}`"
+            )
         if sum(row.state == WAITING for row in tables.links.rows.values()) >= WAITING_MAX:
             raise Conflict(f"{WAITING_MAX} links are already waiting, which is the limit: accept or remove them")
         who = f"{self.introducer} introduced {name}" if self.introducer else f"{name} asked for a link"
-        return WAITING, new._replace(state=WAITING, reason=f"{who}: run `rostra link accept {name}`")
+        return WAITING, new._replace(state=WAITING, reason=f"{who}: run `rostra link accept {shell_words(name)}`")
 
 
 class AcceptLink(Struct, ServerCommand, frozen=True):

@@ -19,6 +19,7 @@ from rostra.server.state.engine.transaction import (
     View,
 )
 from rostra.wire.errors import Conflict
+from rostra.wire.values.shell import shell_words
 
 KEYS_MAX = 65_536
 
@@ -42,7 +43,8 @@ class RevokeKey(Struct, ServerCommand, frozen=True):
         member = tables.members.get(self.name)
         if member is not None and member.voter and member.key_hash == self.key_hash:
             raise Conflict(
-                f"{self.name} is a voting server: `rostra operator raft remove-peer -id={member.node_id}` first"
+                f"{self.name} is a voting server: `rostra operator raft remove-peer -id={shell_words(member.node_id)}`"
+                " first"
             )
         if len(tables.revoked.rows) >= KEYS_MAX:
             raise Conflict(f"{KEYS_MAX} keys are revoked already")

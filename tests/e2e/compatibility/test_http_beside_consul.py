@@ -162,7 +162,7 @@ def test_every_route_and_parameter_is_compared() -> None:
     for route in all_routes():
         if not ONLY_OURS.search(f"{route.method} {route.path}"):
             wanted = {"", *(route.query or ())} - EVERYWHERE
-            wanted -= {"explain", "why", "keep", "force", "create-token", "mesh"}
+            wanted -= {"explain", "why", "keep", "force", "check-revocations", "create-token", "mesh"}
             wanted -= {"cas", "expanded", "servicename", *MODES, *BLOCKING} if "/acl/" in route.path else set()
             wanted -= {"peer", "merge-central-config"} | ({"filter"} if route.path in _FILTERED_LATER else set())
             wanted -= {"wan"} if "force-leave" in route.path else set()  # newer than Consul 1.8.7

@@ -28,7 +28,7 @@ def test_each_host_is_told_its_changes_until_it_has_restarted(processes):
         own = {"node_name": name, "data_dir": str(processes.directory / name), "bind_addr": cluster.hosts[name]}
         files[name].write_text(json.dumps(own | settings | {"encrypt": cluster.secret}))
         files[name].chmod(0o600)
-        cluster.start(name, env=old, flags=[f"-config-file={files[name]}"])
+        cluster.start(name, env=old, flags=[f"-config-file={files[name]}", "-enable-script-checks"])
     server, bare, same = cluster.agents.values()
     for agent in (bare, same):
         eventually(
@@ -50,11 +50,14 @@ def test_each_host_is_told_its_changes_until_it_has_restarted(processes):
         return True
 
     put(server, "acl/policy", {"Name": "typo", "Rules": 'key_prefx "secret/" { policy = "deny" }'})
-    server.api.request("POST", f"/v1/query?token={MANAGEMENT}", {"Name": "q", "Token": MANAGEMENT, "Service": {"Service": "db"}}).json()
+    server.api.request(
+        "POST", f"/v1/query?token={MANAGEMENT}", {"Name": "q", "Token": MANAGEMENT, "Service": {"Service": "db"}}
+    ).json()
     gateway = {"Kind": "terminating-gateway", "Name": "exit", "Services": [{"Name": "db", "SNI": "db.example"}]}
     put(server, "config", gateway | {"Meta": {"rostra-owner": "mesh"}})
     says("s1", "flap damping", "health guard", "policy typo", "query q", "CAFile", "owner 'mesh'")
-    says("bare", "will ask for tokens too", "SERVFAIL")
+    put(bare, "agent/check/register", {"Name": "job", "Args": ["true"], "Interval": "1h"})
+    says("bare", "will ask for tokens too", "SERVFAIL", "script check job will be critical")
     assert changes("same") == []
 
     authorizer = {"HttpService": {"Target": {"URI": "127.0.0.1:1"}}}

@@ -243,7 +243,7 @@ def test_deny_under_a_repeated_json_key_is_enforced(api):
 
 
 def test_value_in_place_of_blocks_is_written_with_a_warning(api, capsys):
-    policy = api.policy('key = "deny"\noperator = "read"')
+    policy = api.policy('key = "read"\noperator = "read"')
     agent = [f"-http-addr={api.host}:{api.port}", f"-token={MANAGEMENT}"]
     assert main(["acl", "policy", "update", f"-id={policy['ID']}", *agent]) == 0
     assert "rules:1:1: this value neither grants nor denies" in capsys.readouterr().err
