@@ -143,7 +143,7 @@ export function useAsked(path, body) {
 const octal = (text) => [...new TextEncoder().encode(text)].map((byte) => `\\${byte.toString(8)}`).join("");
 
 /** A terminal obeys pasted control characters before any shell sees the quotes, so `printf` makes them. */
-function quoted(word) {
+export function quoted(word) {
   if (/^[\w@%+=:,./-]+$/.test(word)) return word;
   return `'${word.replaceAll("'", `'\\''`).replace(/[^\P{C}\n]+/gu, (odd) => `'"$(printf '${octal(odd)}')"'`)}'`;
 }

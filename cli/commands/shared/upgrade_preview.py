@@ -31,6 +31,7 @@ ANSWER_S = 2.0
 LISTED_MAX = 10
 POLICIES_MAX = 500
 _DEFAULT_GUARD = {"Percent": 50, "AtLeast": 3, "Window": "10s"}
+_Subjects = dict[str, Callable[[Client, "Config"], Iterator[str]]]
 _GATEWAYS = ("api-gateway", "ingress-gateway")
 
 
@@ -94,8 +95,8 @@ def _token_of_environment() -> str:
         return ""  # what the agent's token cannot read is then reported
 
 
-def _subjects(config: Config) -> dict[str, Callable[[Client, Config], Iterator[str]]]:
-    of_host = {"the servers' ACL settings": _of_access, "this host's proxies": _of_proxies}
+def _subjects(config: Config) -> _Subjects:
+    of_host: _Subjects = {"the servers' ACL settings": _of_access, "this host's proxies": _of_proxies}
     of_cluster = {
         "the health guard": _of_guard,
         "configuration entries": _of_entries,

@@ -2,7 +2,7 @@
 
 import { useMemo, useState } from "../vendor/hooks.js";
 import { amend, go, here, to, withQuery } from "../address.js";
-import { cli, usePolled } from "../api.js";
+import { quoted, usePolled } from "../api.js";
 import { isPartial, useServices } from "../catalog.js";
 import { sourceOf, useIntentions } from "../decisions.js";
 import { Graph } from "../graph.js";
@@ -166,7 +166,7 @@ function Call({ source, destination, since, flow }) {
   const isDenied = why.data?.Allowed === false;
   const decision = site ? html`
     <p class="note">
-      The intentions of ${site} decide this call. To test it, run <code>${cli("mesh check", source)}</code> on a host
+      The intentions of ${site} decide this call. To test it, run <code>rostra mesh check ${quoted(source)}</code> on a host
       of ${source}, and look for the steps of ${remote}.
     </p>` : html`
     <${HostDenies} source=${source} destination=${destination} />

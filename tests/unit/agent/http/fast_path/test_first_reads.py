@@ -118,7 +118,7 @@ async def test_writes_renewals_and_dns_overtake_a_flood_of_first_reads(serve, co
         order.append(kind)
         begun[kind] = api.agent.results.misses
 
-    async with serving(Mock()) as dns:
+    async with serving(Mock(age_s=0.0)) as dns:
         resolver = await UdpClient.connect(dns)
         for number, reader in enumerate(readers):
             reader.writer.write(get(f"kv/{number}"))
