@@ -332,3 +332,18 @@ def test_the_catalog_is_an_inventory_with_groups_of_services_datacenters_and_met
     about = found["_meta"]["hostvars"]["host-1"]
     assert int(about["ansible_port"]) == 2222  # text before ansible-core 2.19
     assert agent.host in json.dumps(about["ansible_host"])
+
+
+@pytest.mark.long
+def test_snapshot_with_an_earlier_policy_is_restored_only_with_force(ansible: Ansible, closed: Agent) -> None:
+    options = {"path": str(ansible.directory / "earlier.snap"), "program": ROSTRA[0]}
+    *_, refused, forced = ansible.play(
+        task(closed, "acl_policy", {"name": "narrowed", "rules": 'operator = "write"'}),
+        task(closed, "snapshot", options),
+        task(closed, "acl_policy", {"name": "narrowed", "rules": 'operator = "read"'}),
+        task(closed, "snapshot", {**options, "state": "restored"}),
+        task(closed, "snapshot", {**options, "state": "restored", "force": True}),
+    )
+    assert "policy narrowed (earlier version)" in refused["msg"]
+    assert "force: true" in refused["msg"]
+    assert forced["changed"] is True

@@ -247,6 +247,7 @@ def deny_by_hand(api, source, destination):
         ([("peer:shop/a", "x", "allow")], ("peer:shop/a", "x"), [("peer:shop/a", "x", "allow")]),
         ([("peer:shop/*", "x", "allow")], ("peer:shop/a", "x"), [("peer:shop/*", "x", "allow")]),
         ([], ("*", "x"), [("peer:shop/a", "x", "allow")]),
+        ([], ("peer:shop/*", "*"), [("peer:shop/a", "x", "allow")]),
     ],
 )
 def test_deny_of_another_writer_is_kept_and_named_and_the_rest_is_written(module, api, form, before, deny, after):

@@ -100,8 +100,9 @@ def test_the_play_rebuilds_three_destroyed_servers(lab: hosts.Lab, wheelhouse: P
         for text in ("job => api (api-1)", "job: its token", "`rostra recover report` (web-1)"):
             assert text in preview
         assert host["s1"].said("ls", "-A", "/var/lib/rostra") == ""
+        assert "the rebuild would end denies" in ansible.play("rebuild", *files).stdout
         started = time.monotonic()
-        said, changed = played(ansible, "rebuild", "-v", *files)
+        said, changed = played(ansible, "rebuild", "-v", *files, "-e", "rostra_rebuild_force=yes")
         print(f"\nrebuild.yml: {time.monotonic() - started:.0f} s")
         _, changed_again = played(ansible, "rebuild", *files)
 

@@ -219,7 +219,7 @@ def _keep_replaced(foreign: dict[Pair, Json], plan: Plan) -> Iterator[str]:
 
 def _keep_outranked(foreign: Mapping[Pair, Json], found: Mapping[Pair, Json], plan: Plan) -> Iterator[str]:
     """Drop the changes after which an allow would outrank one of these denies. `* => *` is only a default."""
-    wide = [pair for pair in foreign if (pair.service == "*") != (pair.destination == "*")]
+    wide = [pair for pair in foreign if "*" in (pair.service, pair.destination) and pair != ("*", "*")]
     old = {pair.identity: not _denies(one) for pair, one in found.items()}
     new = {**old, **{pair.identity: None for pair in plan.before}}
     new.update({pair.identity: not _denies(one) for pair, one in plan.after.items()})

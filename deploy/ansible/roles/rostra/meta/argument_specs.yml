@@ -205,7 +205,7 @@ argument_specs:
         description: Parts of the current state that a restore keeps.
       rostra_rebuild_force:
         type: bool
-        description: Whether C(rebuild.yml) rebuilds although a linked site has newer ACLs, entries or intentions.
+        description: Whether C(rebuild.yml) rebuilds although a linked site has newer data, or a client a newer deny.
       rostra_rebuild_preview:
         type: bool
         description: Whether C(rebuild.yml) only lists the denies and services that the snapshot lacks.
