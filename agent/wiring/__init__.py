@@ -5,6 +5,7 @@ own_node.py       the node's configuration, role and identity
 server_search.py  known servers and join addresses
 departure.py      leaving the cluster, and announcing a restart
 offline.py        the offline state
+access.py         applies the access policy of the servers to all parts
 parts.py          `Agent`, with the local state, the caches and the proxies' snapshots
 listening.py      the HTTP API, and what all listeners share
 mesh.py           the xDS ports, Envoy and the sidecars

@@ -306,7 +306,8 @@ class IntentionsOfCaller(IntentionsFor, frozen=True):
     kind: ClassVar[str] = "intention.of-caller"
 
     def allowed(self, can: Authorizer, tables: Lookups) -> bool:
-        return bool(self.source) and can.service_write(self.source) and can.service_read(self.destination)
+        is_caller = bool(self.source) and can.service_write(self.source) and can.service_read(self.destination)
+        return is_caller or IntentionsFor.allowed(self, can, tables)
 
     def row(self, view: View, key: _Key) -> IntentionRow | None:
         row = IntentionsFor.row(self, view, key)
