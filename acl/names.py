@@ -13,6 +13,8 @@ from typing import NamedTuple
 _WILDCARD = re.compile(r"\.?\*|(?<![^/])\+(?![^/])")
 #: A segment such as `*.example.com`, under which programs store a wildcard certificate.
 _WILDCARD_HOST = re.compile(r"(?<![^/])\*(?=(?:\.[\w-]+){2,}(?:/|$))")
+#: A variable that a shell or a template engine should have replaced.
+UNEXPANDED = re.compile(r"\$\{[^{}]+\}|\{\{[^{}]+\}\}")
 
 
 class Meant(NamedTuple):
@@ -40,8 +42,12 @@ def meant_by_rule(resource: str, name: str, is_prefix: bool) -> Meant | None:
 
 def _mistake(resource: str, name: str, is_prefix: bool) -> Meant | None:
     is_key = resource == "key"
+    if UNEXPANDED.search(name):
+        return Meant("its variable was not replaced by a value", ((UNEXPANDED.sub("VALUE", name), is_prefix),))
     # A comma is ordinary in a key, as in cn=web,dc=example.
-    if (parts := parts_of_list(name)) and (not is_key or "/," in name or name.startswith(("['", '["'))):
+    if (parts := parts_of_list(name)) and (
+        not is_key or "/," in name or (", " in name and "=" not in name) or name.startswith(("['", '["'))
+    ):
         return Meant("it is one name, not a list", tuple((part, is_prefix) for part in parts))
     if name != name.strip():
         return Meant("the space around it is part of the name", ((name.strip(), is_prefix),))

@@ -76,7 +76,8 @@ def applied(call: Call, files: Files, present: Entries, setting: Setting, *, as_
         warn(no_entries(call))
     after = {key: entry for key, entry in present.items() if unpruned or key not in pruned}
     after |= {key: _owned_by(entry, owner or owner_of(present.get(key, {}))) for key, entry in wanted.items()}
-    kept = keep_denies(owner, wanted, present, after, setting)
+    writer = "/".join(sorted(os.path.basename(os.path.abspath(one)) for one in call.args))
+    kept = keep_denies(owner, wanted, present, after, setting._replace(writer=writer))
     for key in (key for key in wanted if key in present and not owner):
         if owner_of(present[key]) and after.get(key) != present[key]:
             warn(

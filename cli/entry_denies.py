@@ -36,12 +36,14 @@ Entries = dict[EntryKey, Json]
 class Setting(NamedTuple):
     """What decides about calls, beside the entries.
 
-    `marked` has the source and destination of each deny that the Ansible module has marked as this owner's.
+    `marked` has the source and destination of each deny that the Ansible module has marked as this owner's. `writer`
+    tells runs without an owner apart.
     """
 
     default_allow: bool = True
     origins: Mapping[str, Origin] = {}
     marked: Collection[tuple[str, str]] = ()
+    writer: str = ""
 
     def policy(self, entries: Entries) -> Policy:
         intentions = {key: entry for key, entry in entries.items() if key[0] == INTENTIONS}
@@ -74,10 +76,11 @@ def keep_denies(
         kept[key].append(message)
     for key in (key for key in keys if key in after):
         old = present.get(key, {})
-        own = _recorded(old) if owner_of(old) == owner_of(after[key]) else set()
-        if owner_of(after[key]) == owner:
-            own |= _digests(wanted.get(key))
-        after[key] = _with_record(after[key], own & _digests(after[key]))
+        recorded = _recorded(old) if owner_of(old) == owner_of(after[key]) else set()
+        written = _digests(wanted.get(key)) if owner_of(after[key]) == owner else set()
+        marks = {digest: _mark(digest, owner_of(after[key]), setting) for digest in _digests(after[key])}
+        own = {mark for digest, mark in marks.items() if mark in recorded or digest in written}
+        after[key] = _with_record(after[key], own)
         for provider in (("jwt-provider", name.lower()) for name in providers_of(after[key])):
             if kept[key] and provider in present:
                 after.setdefault(provider, present[provider])
@@ -201,7 +204,13 @@ def _rule(source: Json | None) -> list[object]:
 
 def _own(owner: str, entry: Json, setting: Setting) -> set[str]:
     marked = {_digest(one) for one in entry["Sources"] if (_name(one), entry["Name"].lower()) in setting.marked}
-    return marked | (_recorded(entry) if owner_of(entry) == owner else set())
+    recorded = _recorded(entry) if owner_of(entry) == owner else set()
+    return marked | {digest for digest in _digests(entry) if _mark(digest, owner, setting) in recorded}
+
+
+def _mark(digest: str, owner: str, setting: Setting) -> str:
+    """Return the word that records a digest. Without an owner, only a run with the same files recognizes it."""
+    return digest if owner else _hash([digest, setting.writer])
 
 
 def _recorded(entry: Json) -> set[str]:

@@ -57,6 +57,8 @@ def list_directory(top: str) -> Listing:
 
     found = Listing([], {}, {}, [])
     for directory, below, files in os.walk(top, onerror=fail, followlinks=True):
+        if not below and not files and directory != top:
+            found.gaps.append(f"the directory {directory} is empty")
         read = {file for file in files if file.endswith(_SUFFIXES) and file[0] != "."}
         for file in sorted(files):
             name = os.path.join(directory, file)

@@ -42,7 +42,8 @@ _MORE_IDENTITIES = Scope(
 SCOPES = {
     "acl binding-rule create": Scope("selector", is_consuls=True),
     "acl binding-rule update": Scope("selector", is_consuls=True),
-    "acl policy update": Scope("rules", is_consuls=True),
+    "acl policy create": Scope("valid-datacenter", is_consuls=True),
+    "acl policy update": Scope("rules valid-datacenter", is_consuls=True),
     "acl role create": _IDENTITIES,
     "acl role update": _MORE_IDENTITIES,
     "acl token create": _IDENTITIES,

@@ -12,7 +12,7 @@ from collections.abc import Callable, Container, Iterator
 from typing import NamedTuple
 
 from rostra.acl.intention import ANY, split_source
-from rostra.acl.names import parts_of_list
+from rostra.acl.names import UNEXPANDED, parts_of_list
 from rostra.mesh.entries import INTENTIONS, key_of
 from rostra.mesh.fields import Json, Path, dotted
 from rostra.mesh.kinds.extensions import is_authorization
@@ -21,6 +21,7 @@ from rostra.mesh.lint import covering_rules, listeners_without_tls, tls_conflict
 from rostra.mesh.needs_http import lost_protections_of
 from rostra.mesh.proxy_config import lost_keys
 from rostra.mesh.unapplied import never_applied
+from rostra.wire.values.pattern import may_match_path
 
 
 class Ineffective(NamedTuple):
@@ -56,7 +57,10 @@ def newly_ineffective(entry: Json, stored: Json | None, services: Container[str]
 
 def odd_name(name: str, path: Path) -> Ineffective | None:
     """Return why a source or destination evidently names no service, or None."""
-    if parts := parts_of_list(name):
+    if UNEXPANDED.search(name):
+        return Ineffective(path, f'"{name}" matches nobody: replace its variable by a service\'s name', name, name)
+    words = name.split()
+    if parts := parts_of_list(name) or (len(words) > 1 and words):
         each = ", ".join(f'one for "{part}"' for part in parts[:8])
         return Ineffective(path, f'"{name}" is one name, and matches none of its parts: write {each}', name, name)
     if name != name.strip():
@@ -64,7 +68,7 @@ def odd_name(name: str, path: Path) -> Ineffective | None:
     if name == ANY or can_be_service(name) or split_source(name)[0]:  # `never_applied` refuses the last form
         return None
     last = name.rpartition("/")[2]
-    meant = f': write "{last}"' if can_be_service(last) else ""
+    meant = f': write "{last}"' if can_be_service(last) and not last.isdecimal() else ""
     return Ineffective(path, f'"{name}" matches nobody, because no service in the mesh can have this name{meant}', name)
 
 
@@ -100,8 +104,10 @@ def _dead_conditions(match: Json) -> Iterator[str]:
         if reason := _dead_path(match.get(field, ""), f'{field} = "{{}}"', 'PathPrefix = "{}"'):
             yield f"{reason}. To match exactly this path, use PathRegex"
     expression = match.get("PathRegex", "")
-    if re.match(r"\^?\w(?![*?{])", expression) and "|" not in expression:
-        yield f'PathRegex must match the whole path, from its first slash: write "/{expression.removeprefix("^")}"'
+    if expression and not may_match_path(expression):
+        start = "/" if re.match(r"\^?[\w(]", expression) else "/.*"
+        meant = start + expression.removeprefix("^")
+        yield f'PathRegex must match the whole path, from its first slash: write "{meant}"'
     for test in match.get("Header", ()):
         if re.search(r"[\s,]|.:", test["Name"]) and "Invert" not in test:
             meant = re.sub(r"(?<=.)[\s,:].*", "", test["Name"].strip("[]'\" "))
@@ -115,6 +121,8 @@ def _dead_path(path: str, as_written: str, as_prefix: str) -> str:
     if "*" in path:
         start = path.partition("*")[0].removesuffix(".")
         return f"a path has no wildcards: write {as_prefix.format(start)}"
+    if parameter := re.search(r"(?<=/)\{\w+\}(?![^/])", path):
+        return f"a path has no parameters: write {as_prefix.format(path[: parameter.start()])}"
     if re.search(r",\s*/", path):
         return (
             f"it is one path, not a list: write {as_written.format(path.partition(',')[0])}, and a rule for each other"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 from rostra.agent.config.problems import LoadState
 from rostra.agent.config.tolerated import refuse_if_new
@@ -47,7 +48,8 @@ def settle_access(found: LoadState) -> None:
             "this denies nothing while ACLs are off: add acl.enabled = true, or acl.enabled = false to keep them off",
         )
     if v["server"]:
-        _keep_policy(found, stored)
+        of_others = read_policy(Path(v["data_dir"], "server")) if v["data_dir"] and not v["dev"] else OPEN
+        _keep_policy(found, stored.or_stricter(of_others))
 
 
 def _keep_policy(found: LoadState, stored: AccessPolicy) -> None:

@@ -262,6 +262,8 @@ class Facts:
     recovery_keys: tuple[str, ...] = ()
     #: What this version will change on a host that an earlier release has run.
     upcoming_changes: tuple[str, ...] = ()
+    #: The stored entries and policies with a protection that cannot work.
+    stored_without_effect: tuple[str, ...] = ()
     #: The replacements for advice that needs systemd.
     without_systemd: Mapping[str, str] = field(default_factory=dict)
     #: The probes that failed or timed out, each with the reason.

@@ -338,6 +338,7 @@ TESTS = (
         "the protective fields of the readable configuration entries can be applied",
         "correct the entry with `rostra config write`; until then, that field does not protect traffic",
         processes.config_entries,
+        notes=lambda facts: facts.stored_without_effect,
     ),
     Test(
         "node-certificate",
@@ -425,7 +426,7 @@ TESTS = (
     Test(
         "server-versions",
         "the servers run the newest version in use",
-        "upgrade that server; upgrade servers before clients",
+        "upgrade that server",
         cluster.server_versions,
         ("agent-version",),
         needs=("servers",),

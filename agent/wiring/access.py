@@ -22,6 +22,7 @@ from rostra.wire.conventions.access_policy import OPEN
 log = logging.get("agent")
 
 _PART = "stored access policy"
+_STRICTER_PART = "ACL settings"
 
 
 class AccessControl:
@@ -63,6 +64,11 @@ class AccessControl:
             self._of_servers = announced
             self._is_stored = False
             self._reload.follow_servers(announced)
+        if missing := self._own.missing_in(self._own.after(hello)):
+            problem = f"the servers lack {' and '.join(missing)}, so this agent cannot restrict what they serve"
+            conditions.report(_STRICTER_PART, problem, "Give the servers these settings, or remove them here.")
+        else:
+            conditions.clear(_STRICTER_PART)
         if not self._is_stored and self._directory is not None:
             self._tasks.start("store the access policy", self._store(self._directory))
 

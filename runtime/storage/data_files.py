@@ -88,6 +88,7 @@ FILES = (
     DataFile("tls/lived.json", is_essential=True),
     DataFile("server", is_essential=True, kind="directory"),
     DataFile("server/format", is_essential=True),
+    DataFile("server/access-policy.*", kind="output"),
     DataFile("server/lived.json"),
     DataFile("server/lock", kind="lock"),
     DataFile("server/bootstrap.json", is_essential=True),

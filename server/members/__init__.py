@@ -4,6 +4,7 @@ bootstrap_file.py       the cluster's members before there is a Raft log, and ho
 bootstrap_protocol.py   the pure protocol by which the first servers agree on a cluster
 bootstrap.py            runs that protocol with files, RPC and timers
 enrolment.py            binds each node name to a key
+policy_agreement.py     reports servers whose access policies differ
 required_ca.py          asks a newcomer for a certificate besides the shared secret
 clones.py               refuses a second process with a node's key
 roster.py               adds and removes servers

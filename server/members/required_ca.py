@@ -36,7 +36,8 @@ class RequiredCa:
         if problem := await asyncio.to_thread(self._problem, hello.get(HELLO_FIELD), peer.key_hash):
             raise Denied(
                 f"server {self._node.name} has verify_incoming_rpc, so {peer.name} needs a certificate of its CA"
-                f" besides `encrypt`, but {problem}: set cert_file and key_file, or use a join token"
+                f" besides `encrypt`, but {problem}: set cert_file and key_file on Rostra 0.8.0 or later, or use a"
+                " join token"
             )
 
     def _problem(self, proof: object, key_hash: str) -> str:

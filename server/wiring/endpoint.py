@@ -131,10 +131,11 @@ def _answer_bootstrap(
 
 
 def _note_hello(parts: Parts, server_id: str, said: dict[str, object]) -> None:
-    """Record the address, version and LAN port in the hello of a server that has connected."""
+    """Record the address, version, LAN port and access policy in the hello of a server that has connected."""
     host = said.get("address")
     port = said.get("rpc_port")
     if isinstance(host, str) and 0 < len(host) <= 253 and type(port) is int and 0 < port < 65536:
         parts.peers.hint(server_id, host, port)
     parts.roster.note_version(server_id, said)
     parts.roster.note_serf_port(server_id, said)
+    parts.policies.note_hello(server_id, said)

@@ -32,6 +32,7 @@ from rostra.server.members.autopilot import Autopilot
 from rostra.server.members.bootstrap_protocol import JOIN
 from rostra.server.members.clock_monitor import TELLS_TIME, ClockMonitor
 from rostra.server.members.enrolment import Enrolment
+from rostra.server.members.policy_agreement import PolicyAgreement
 from rostra.server.members.rediscovery import Rediscovery
 from rostra.server.members.roster import Roster
 from rostra.server.methods.acl import Acls, reset_index
@@ -158,6 +159,11 @@ class Parts:
         )
         node.peer = self.peers.client
         self.servers = ServerList(self._host, self._lifetime, self.peers)
+        directory = None if s.dev else self._host.directory / "server"
+        self.policies = PolicyAgreement(
+            s.node_name, s.access_policy, self.servers.others, directory, self._lifetime.spawn
+        )
+        self.servers.on_change.append(self.policies.compare)
         self.candidates = Candidates(self._host, self.about)
         self.clock_monitor = ClockMonitor(node, self._host.directory / "server", self.peers.knock)
         self.roster = Roster(
@@ -359,6 +365,10 @@ class ServerList:
             self._peers.follow(servers)
         for notify in self.on_change:
             notify()
+
+    def others(self) -> dict[str, str]:
+        """Return the names of the other members, by their IDs."""
+        return {m.id: m.name for m in self.members if m.id != self._host.identity.node_id}
 
     def listed(self) -> list[ListedServer]:
         return [

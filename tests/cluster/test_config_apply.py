@@ -82,6 +82,28 @@ async def test_deployment_keeps_an_emergency_deny_until_it_is_deleted(site: Site
     assert await site.rules() == {"web api": "allow"}
 
 
+async def test_runs_without_an_owner_end_only_the_denies_of_the_same_files(site: Site, tmp_path: Path) -> None:
+    async def apply(name: str, action: str) -> int:
+        (tmp_path / name).write_text(json.dumps(intentions("api", web=action)))
+        return (await site.run("config", "apply", str(tmp_path / name))).status
+
+    assert [await apply("api.json", action) for action in ("deny", "allow")] == [0, 0]
+    assert await apply("emergency.json", "deny") == 0
+    assert [await apply("api.json", "allow") for _ in range(2)] == [1, 1]
+    assert await site.rules() == {"web api": "deny"}
+
+
+async def test_prune_deletes_nothing_while_a_subdirectory_is_empty(site: Site) -> None:
+    await site.deploy(intentions("pg", web="deny"))
+    site.save(intentions("api", web="allow"))
+    (site.directory / "team").mkdir()
+
+    done = await site.run("config", "apply", "-owner=mesh", "-prune", str(site.directory))
+
+    assert done.status == 1
+    assert await site.rules() == {"web pg": "deny", "web api": "allow"}
+
+
 async def test_prune_keeps_only_the_deny_of_another_writer(site: Site) -> None:
     await site.deploy(intentions("api", web="allow", job="deny"), intentions("db", api="allow"))
     await site.by_hand("cron", "api")

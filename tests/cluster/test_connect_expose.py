@@ -35,3 +35,8 @@ async def test_expose_adds_to_the_gateway_and_allows_it(tmp_path, capsys):
         ]
         intentions = await manage(api, "GET", "connect/intentions")
         assert {one["DestinationName"]: one.get("Action") or "" for one in intentions} == {"web": "allow", "api": ""}
+
+        await manage(api, "PUT", "connect/intentions/exact?source=edge&destination=web", {"Action": "deny"})
+        assert await expose("web", *http) == 1
+        assert "rostra intention delete edge web" in capsys.readouterr().err
+        assert (await manage(api, "GET", "connect/intentions/exact?source=edge&destination=web"))["Action"] == "deny"

@@ -40,6 +40,17 @@ def whole_pattern(text: str) -> Callable[[str], bool]:
     return _compiled(text).fullmatch
 
 
+def may_match_path(text: str) -> bool:
+    """Return False if a regular expression evidently matches no whole string that begins with a slash, nor `*`."""
+    import re2
+
+    try:
+        first, last = _compiled(text).regexp.possiblematchrange(8)
+    except (BadRequest, re2.error):  # it is invalid, or RE2 finds no limits
+        return True
+    return bool(first < b"0" and last >= b"/") or bool(first <= b"*" <= last)
+
+
 def latin1_error(text: str) -> str:
     """Return why RE2 cannot compile the UTF-8 bytes of a regular expression in Latin-1 mode, or ""."""
     import re2

@@ -9,6 +9,8 @@ from rostra.cli.commands.setup.agent import help_with_settings
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.firewall import redirect_keeper
 from rostra.cli.output import say
+from rostra.runtime.consul_version import is_called_consul
+from rostra.wire.values.shell import shell_words
 
 
 def _expose(call: Call) -> None:
@@ -21,6 +23,11 @@ def _expose(call: Call) -> None:
     exact = path("connect", "intentions", "exact")
     with failing("Error looking up existing intention"):
         intention = call.client.find(exact, pair) or {}
+    if intention.get("Action") == "deny" and not is_called_consul():
+        raise Failed(
+            f"An intention denies {gateway} => {service}, so nothing was changed. To end it, run:"
+            f" rostra intention delete {shell_words(gateway, service)}"
+        )
     with failing("Error fetching existing ingress gateway configuration"):
         entry = call.client.find(path("config", "ingress-gateway", gateway))
     entry = entry or {"Kind": "ingress-gateway", "Name": gateway}

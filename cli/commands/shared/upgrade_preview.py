@@ -1,6 +1,7 @@
 """Says what the defaults of this release will change on a host that an earlier one has run, before its restart.
 
 `rostra validate` and `rostra doctor` both print it. Any host reports its own changes, and a server also the cluster's.
+Afterwards, `doctor` keeps naming the stored protections that a write would now be refused for.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 #: The release that changed the defaults.
 SINCE = (0, 8)
+GUARD_OFF_LEVEL = 12
 ANSWER_S = 2.0
 #: The limit on the changes of one kind that are listed.
 LISTED_MAX = 10
@@ -44,9 +46,9 @@ def upcoming_changes(config: Config, token: str = "") -> list[str]:
 
     if config.dev or not config.data_dir:
         return []
-    client = _earlier_agent(config, token)
-    if client is None and not is_from_earlier_release(config.data_dir):
-        return []
+    client, is_earlier = _own_agent(config, token)
+    if not is_earlier and not is_from_earlier_release(config.data_dir):
+        return list(_still_to_come(client, config)) if client else []
     changes = [*_of_settings(config), *_some(_of_stored_scripts(config))]
     if client is None:
         return [*changes, "the agent does not run, so its proxies and the cluster's data were not examined"]
@@ -68,24 +70,47 @@ def upcoming_changes(config: Config, token: str = "") -> list[str]:
     return changes
 
 
-def _earlier_agent(config: Config, token: str) -> Client | None:
-    """Return a client for this host's agent if it runs an earlier release. Tokens go only to its private socket."""
+def stored_without_effect(config: Config, token: str = "") -> list[str]:
+    """On an upgraded server, name the readable entries and policies that have a protection which cannot work."""
+    client, is_earlier = _own_agent(config, token) if config.server and not config.dev else (None, False)
+    found = []
+    if client and not is_earlier:
+        for examine in (_of_ineffective_entries, _of_policies):
+            with suppress(Failed):
+                found += _some(examine(client, config))
+    return found
+
+
+def _still_to_come(client: Client, config: Config) -> Iterator[str]:
+    """Yield the changes that reach an upgraded host only with the last server, or with the feature level."""
+    from rostra.agent.config.access import under_policy
+    from rostra.runtime.storage.stored_policy import read_policy
+
+    with suppress(Failed):
+        if config.server and client.get(path("rostra", "features"))["Level"] < GUARD_OFF_LEVEL:
+            yield from _of_guard(client, config)
+    with suppress(Failed):
+        in_force = under_policy(config, read_policy(config.data_dir))
+        if in_force.acl_enabled and in_force.acl_default_policy == "allow":
+            yield from _of_access(client, in_force)
+
+
+def _own_agent(config: Config, token: str) -> tuple[Client | None, bool]:
+    """Return a client for this host's agent, and whether that runs an earlier release. It uses the private socket."""
     from rostra.agent.cluster.membership.node_settings import api_socket
 
     socket = api_socket(config.data_dir)
     if not os.access(socket, os.W_OK):
-        return None
+        return None, False
     client = Client(f"unix://{socket}")
+    client.timeout_s = ANSWER_S
+    client.notes_filtering = False
     try:
-        client.timeout_s = ANSWER_S
         version = str(client.get(path("agent", "version")).get("Rostra", ""))
     except Failed:
-        return None
-    if tuple(map(int, re.findall(r"\d+", version)[:2])) >= SINCE:
-        return None
-    client = client.with_token(token or _token_of_environment() or load_tokens(config).agent)
-    client.notes_filtering = False
-    return client
+        return None, False
+    is_earlier = tuple(map(int, re.findall(r"\d+", version)[:2])) < SINCE
+    return client.with_token(token or _token_of_environment() or load_tokens(config).agent), is_earlier
 
 
 def _token_of_environment() -> str:
@@ -99,7 +124,8 @@ def _subjects(config: Config) -> _Subjects:
     of_host: _Subjects = {"the servers' ACL settings": _of_access, "this host's proxies": _of_proxies}
     of_cluster = {
         "the health guard": _of_guard,
-        "configuration entries": _of_entries,
+        "configuration entries": _of_ineffective_entries,
+        "the entries' owners": _of_owners,
         "ACL policies": _of_policies,
         "auth methods": _of_auth_methods,
         "prepared queries": _of_queries,
@@ -220,22 +246,31 @@ def _of_guard(client: Client, config: Config) -> Iterator[str]:
         )
 
 
-def _of_entries(client: Client, config: Config) -> Iterator[str]:
-    from rostra.mesh.entries import INTENTIONS, KINDS, decode, title
+def _of_ineffective_entries(client: Client, config: Config) -> Iterator[str]:
+    from rostra.mesh.entries import decode, title
     from rostra.mesh.ineffective import ineffective
 
+    for entry, errors in map(decode, _entries(client)):
+        for one in ineffective(entry) if not errors else ():
+            yield f"{title(entry)} has a protection without effect, which a write can no longer add: {one.reason}"
+
+
+def _of_owners(client: Client, config: Config) -> Iterator[str]:
     owners = set()
+    for shown in _entries(client):
+        owner = (shown.get("Meta") or {}).get("rostra-owner", "")
+        if owner and owner not in owners:
+            owners.add(owner)
+            yield f"`config apply -prune` will need -owner to delete the entries of the owner {owner!r}"
+        if owner and shown["Kind"] == "service-intentions" and _lacks_record_of_denies(shown):
+            yield f"the intentions of {shown['Name']}: apply them once unchanged, or their owner cannot end its denies"
+
+
+def _entries(client: Client) -> Iterator[dict[str, Any]]:
+    from rostra.mesh.entries import KINDS
+
     for kind in (name for name in KINDS if name != "inline-certificate"):  # it is secret
-        for shown in client.get(path("config", kind)) or ():
-            entry, errors = decode(shown)
-            for one in ineffective(entry) if not errors else ():
-                yield f"{title(entry)} has a protection without effect, which a write can no longer add: {one.reason}"
-            owner = (shown.get("Meta") or {}).get("rostra-owner", "")
-            if owner and owner not in owners:
-                owners.add(owner)
-                yield f"`config apply -prune` will need -owner to delete the entries of the owner {owner!r}"
-            if owner and kind == INTENTIONS and _lacks_record_of_denies(shown):
-                yield f"{title(entry)}: apply it once unchanged after the upgrade, or its owner cannot end its denies"
+        yield from client.get(path("config", kind)) or ()
 
 
 def _lacks_record_of_denies(shown: dict[str, Any]) -> bool:

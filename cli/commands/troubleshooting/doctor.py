@@ -20,7 +20,7 @@ from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.service_mesh.proxy import proxies_of
 from rostra.cli.commands.shared.local_agent import CONFIG_DIR, is_address_of, load_tokens
 from rostra.cli.commands.shared.serving import refusals_in
-from rostra.cli.commands.shared.upgrade_preview import upcoming_changes
+from rostra.cli.commands.shared.upgrade_preview import stored_without_effect, upcoming_changes
 from rostra.cli.commands.troubleshooting.virtual_ips import address_collisions
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
@@ -80,6 +80,7 @@ def _examined(call: Call) -> int:
     if config is not None:
         token = client_for(call.flags).secret if call["token"] or call["token-file"] else ""
         facts = replace(facts, upcoming_changes=tuple(upcoming_changes(config, token)))
+        facts = replace(facts, stored_without_effect=tuple(stored_without_effect(config, token)))
     findings = examine(facts)
     results = [_result(one, is_ignored=one.name in ignored) for one in findings]
     shown = {
@@ -252,12 +253,16 @@ def _with_permissions(api: AgentStatus, config: Config, client: Client, tokens: 
     The results say whether the servers know the agent's token. They also list the write permissions that are missing
     from the agent's token and from the services' tokens.
     """
+    from rostra.agent.cluster.membership.node_settings import keeps_tokens
+
     if not api.leader:
         return api._replace(tokens_skipped="the cluster has no leader")
     wanted = [(tokens.agent, "node", config.node_name)]
     for definition in config.services:
         token = tokens.of_service(str(definition.value.get("token", "")), from_file=True)
         wanted.append((token, "service", str(definition.value["name"])))
+    if not keeps_tokens(config):  # the agent may have a token that no file has; it reports refusals itself
+        wanted = [one for one in wanted if one[0]]
     lacks: list[str] = []
     for token in dict.fromkeys(token for token, _, _ in wanted):
         asked = [{"Resource": what, "Access": "write", "Segment": name} for by, what, name in wanted if by == token]

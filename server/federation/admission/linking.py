@@ -114,7 +114,7 @@ class Linking:
         self._settings = settings
         self._identity = identity
         self._connections = connections
-        ca_proof = partial(identity.ca_proof, settings.cert_file, settings.key_file)
+        ca_proof = partial(identity.ca_proof, settings.cert_file, settings.key_file) if settings.cert_file else None
         self._greeter = Greeter(self._about, identity.key_hash, parse_secrets(settings.secrets), ca_proof)
         #: Held while a link is checked and recorded, so that concurrent requests write and log it once.
         self._recording = asyncio.Lock()

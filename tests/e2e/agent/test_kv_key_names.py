@@ -37,7 +37,7 @@ def stored(agent):
 def test_export_and_import_keep_every_key(agent, kv):
     _, exported = kv("export")
     assert {entry["key"] for entry in json.loads(exported)} == {*KEYS, *NEIGHBOURS}
-    assert kv("delete", "-recurse", "/")[0] == 0
+    assert kv("delete", "-recurse", "-force", "/")[0] == 0
     assert stored(agent) == set()
     assert kv("import", exported)[0] == 0
     assert kv("export") == (0, exported)

@@ -76,4 +76,11 @@ def test_each_host_is_told_its_changes_until_it_has_restarted(processes):
     bare.process.stop()
     assert "the agent does not run" in changes("bare")[-1]
     processes.restart(bare)
-    assert changes("bare") == []
+    eventually("only the servers' default is left", lambda: len(changes("bare")) == 1, 30)
+    says("bare", "will take the servers' default policy")
+
+    server.process.stop()
+    processes.restart(server)
+    eventually("nothing is left", lambda: changes("bare") == changes("s1") == [], 30)
+    notes = processes.rostra("doctor", f"-config-file={files['s1']}").out
+    assert "the policy typo must be corrected" in notes

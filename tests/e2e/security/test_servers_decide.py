@@ -141,3 +141,25 @@ def test_new_server_without_acls_is_not_admitted(processes):
 
     restart(cluster, "s2", "-server", CLOSED)
     eventually("it is admitted with the block", lambda: peers() == 2, 30)
+
+
+def test_less_strict_server_is_reported_and_takes_the_others_value_once_its_setting_is_gone(processes):
+    cluster = ProcessCluster(processes, ["s1", "s2", "s3"])
+    cluster.start(flags=[CLOSED])
+
+    def problems(name):
+        found = cluster.agents[name].api.get(f"/v1/agent/conditions?token={MANAGEMENT}").json()["Conditions"]
+        return [(one["Status"], one["Problem"]) for one in found if one["Part"] == "access policy"]
+
+    eventually("a write", lambda: cluster.agents["s1"].api.put(f"/v1/kv/a?token={MANAGEMENT}", b"1").json(), 30)
+    assert problems("s1") == []
+
+    restart(cluster, "s3", CLOSED.replace('"deny"', '"allow"'))
+    expected = ("critical", 'the servers\' ACL settings differ: s3 lacks acl.default_policy = "deny"')
+    for name in cluster.agents:
+        eventually(f"{name} reports it", lambda name=name: expected in problems(name), 30)
+    eventually("it is stored", (processes.directory / "s3/server/access-policy.deny-requests").exists)
+
+    server = restart(cluster, "s3", AGENT_TOKEN)
+    eventually("it denies again", lambda: server.api.get("/v1/kv/a").status == 403, 30)
+    eventually("the servers agree", lambda: problems("s1") == problems("s3") == [], 30)

@@ -166,7 +166,8 @@ function Call({ source, destination, since, flow }) {
   const isDenied = why.data?.Allowed === false;
   const decision = site ? html`
     <p class="note">
-      The intentions of ${site} decide this call. To test it, run <code>rostra mesh check ${quoted(source)}</code> on a host
+      The intentions of ${site} decide this call. To test it, run${" "}
+      <code>rostra mesh check ${quoted(source)}</code> on a host
       of ${source}, and look for the steps of ${remote}.
     </p>` : html`
     <${HostDenies} source=${source} destination=${destination} />

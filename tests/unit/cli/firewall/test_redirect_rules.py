@@ -26,7 +26,7 @@ def test_settings_are_read_only_from_unedited_rules(how):
         ("keep-redirect", "name the file"),
         ("keep-redirect /missing", "No such file"),
         ("keep-redirect /dev/null", "was not written by"),
-        ("redirect-traffic -restore -dry-run", "cannot be combined with -dry-run"),
+        ("redirect-traffic -restore -dry-run", "-dry-run has no effect with -restore"),
     ],
 )
 def test_bad_input_is_refused(rostra_cli, words, error):
