@@ -26,7 +26,8 @@ from tests.support.releases import LEVELS, VERSIONS, release, run_in
 from tests.support.state.health_guard import instance, report
 from tests.support.state.samples import CLUSTER, SAMPLES
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.parametrize("version", VERSIONS)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
+each_release = pytest.mark.parametrize("version", VERSIONS)
 
 KNOWN = """
 import inspect, json
@@ -87,6 +88,7 @@ def tables(chunks: list[bytes]) -> dict[str, Any]:
     return found
 
 
+@each_release
 def test_everything_unknown_to_a_release_declares_its_feature_level(version: str, tmp_path: Path) -> None:
     known = json.loads(run_in(release(version, tmp_path), KNOWN))
     assert known["level"] == LEVELS[version]
@@ -107,6 +109,7 @@ def test_everything_unknown_to_a_release_declares_its_feature_level(version: str
     assert {name: level for name, level in levels.items() if level <= known["level"]} == {}
 
 
+@each_release
 def test_release_reaches_the_same_state_and_reads_ours_at_its_feature_level(version: str, tmp_path: Path) -> None:
     old = release(version, tmp_path)
     store = Store()
@@ -118,9 +121,8 @@ def test_release_reaches_the_same_state_and_reads_ours_at_its_feature_level(vers
     assert tables(msgpack.unpackb(run_in(old, LOAD, msgpack.packb(ours)))) == tables(ours)
 
 
+@pytest.mark.parametrize("version", [one for one, level in LEVELS.items() if level >= GUARD_SINCE])
 def test_release_holds_the_same_instances_without_settings_of_the_health_guard(version: str, tmp_path: Path) -> None:
-    if LEVELS[version] < GUARD_SINCE:
-        pytest.skip("the release has no health guard")
     commands = [SAMPLES[Bootstrap.kind], RaiseLevel(LEVELS[version]), SetGuard(50)]
     commands += [*map(instance, range(5)), *map(report, range(5))]
     log = [encode_entry(command, cluster_id=CLUSTER) for command in commands]
@@ -133,6 +135,7 @@ def test_release_holds_the_same_instances_without_settings_of_the_health_guard(v
     assert tables(theirs) == tables(captured(store))
 
 
+@each_release
 def test_only_newer_versions_know_the_command_that_raises_the_feature_level(version: str, tmp_path: Path) -> None:
     kind, _ = encode_value(RaiseLevel(3))
     known = json.loads(run_in(release(version, tmp_path), KNOWN))

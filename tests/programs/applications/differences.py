@@ -68,7 +68,7 @@ DIFFERENCES = {
     "Trailing dot": [Change("request header host", r".*\.", "shop.example.com", path=EDGE)],
     "Forwarding headers": [
         Change("request header x-forwarded-(proto|port|client-cert)", ABSENT),
-        Change("request (header|spelling) x-forwarded-(for|proto)", path=EDGE),
+        Change("request (header|spelling) x-forwarded-(for|proto|host)", path=EDGE),
     ],
     "Request ID": [Change("request header x-request-id", ABSENT), Change("request header x-request-id", path=EDGE)],
     "Envoy's headers": [
