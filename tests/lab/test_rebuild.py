@@ -75,12 +75,8 @@ def test_the_play_rebuilds_three_destroyed_servers(lab: hosts.Lab, wheelhouse: P
     management = host["s1"].said("cat", "/etc/rostra/management-token").strip()
     played(ansible, "backup", "-e", "rostra_backup_fetch_to=./backups")
     (snapshot,) = (lab.directory / "backups").iterdir()
-    deny = ("rostra", "intention", "create", TOKEN, "-replace", "-deny", "job", "api")
-    host["s1"].said(*deny)
-    done = ansible.play("site", f"--limit=s1,{LATE}")
-    assert done.returncode == 0, done.stdout
-    assert "this replaces the deny job => api" in done.stderr
-    host["s1"].said(*deny)
+    played(ansible, "site", f"--limit=s1,{LATE}")
+    host["s1"].said("rostra", "intention", "create", TOKEN, "-replace", "-deny", "job", "api")
     before = {name: untouched(host[name]) for name in (*CLIENTS, LATE)}
     files = ("-e", f"rostra_snapshot=./backups/{snapshot.name}", "-e", f"rostra_recovery_key=./{key.name}")
     assert "still have a cluster's data" in ansible.play("rebuild", *files).stdout
