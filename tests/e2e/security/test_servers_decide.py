@@ -20,6 +20,8 @@ CHECK = "/v1/connect/intentions/check?source=web&destination=api"
 def started(processes, server_flags, client_flags):
     cluster = ProcessCluster(processes, ["s1"], ["c1"])
     cluster.start("s1", flags=server_flags)
+    own_node = f"/v1/health/node/s1?token={MANAGEMENT}"
+    eventually("the server knows the token", lambda: cluster.agents["s1"].api.get(own_node).json(), 30)
     cluster.start("c1", flags=client_flags)
     server, client = cluster.agents.values()
     eventually("the client is a member", lambda: client.api.get(f"/v1/health/node/c1?token={MANAGEMENT}").json(), 30)
