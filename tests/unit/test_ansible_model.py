@@ -17,6 +17,7 @@ variables = plugin("plugin_utils.variables")
 model = plugin("plugin_utils.model")
 content = plugin("plugin_utils.content")
 fleets = plugin("plugin_utils.fleet")
+host_losses = plugin("plugin_utils.losses").losses
 rules = plugin("plugin_utils.rules")
 runs = plugin("plugin_utils.run")
 preflight = plugin("plugin_utils.preflight")
@@ -485,7 +486,7 @@ def test_role_leaves_unset_each_variable_whose_empty_value_removes_something():
 )
 def test_undefined_variable_of_a_host_stops_the_run_only_if_it_has_something_to_remove(name, found, lost):
     def losses(given, host):
-        return list(preflight.losses(check(given).models["db"], host))
+        return list(host_losses(check(given).models["db"], host))
 
     empty = variables.EMPTY[f"rostra_{name}"]
     (error,) = losses({}, MEMBER | found)
@@ -508,7 +509,7 @@ def test_settings_that_other_variables_write_are_not_attributed_to_rostra_config
 
 def test_services_in_rostra_config_need_no_rostra_services():
     model = check({"rostra_config": {"services": [{"name": "a"}]}}).models["db"]
-    assert list(preflight.losses(model, MEMBER | {"configured": {"services": ["a", "b"]}})) == []
+    assert list(host_losses(model, MEMBER | {"configured": {"services": ["a", "b"]}})) == []
 
 
 def test_cluster_that_does_not_respond_to_the_preview_can_be_repaired():

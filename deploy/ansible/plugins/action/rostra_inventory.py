@@ -16,6 +16,7 @@ from ansible_collections.rostra.rostra.plugins.module_utils.changes import redac
 from ansible_collections.rostra.rostra.plugins.plugin_utils import content, plays, preflight
 from ansible_collections.rostra.rostra.plugins.plugin_utils.controller import why_not_lasting
 from ansible_collections.rostra.rostra.plugins.plugin_utils.fleet import Fleet
+from ansible_collections.rostra.rostra.plugins.plugin_utils.losses import losses
 from ansible_collections.rostra.rostra.plugins.plugin_utils.model import SETTINGS, Inventory, Node
 from ansible_collections.rostra.rostra.plugins.plugin_utils.rules import checked_model
 from ansible_collections.rostra.rostra.plugins.plugin_utils.run import Run
@@ -102,7 +103,7 @@ class ActionModule(ActionBase):
     def _check_losses(self) -> Json:
         """Do the part of `check_run` that a play needs if it changes a host without preparing it."""
         model = self._vars["rostra_model"]
-        errors = list(preflight.losses(model, self._vars["rostra_looked"]["host"])) if "agent_config" in model else []
+        errors = list(losses(model, self._vars["rostra_looked"]["host"])) if "agent_config" in model else []
         return {"failed": True, "msg": errors} if errors else {}
 
     def _read_content(self) -> Json:

@@ -6,9 +6,8 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from ..module_utils.agent_config import SETTINGS_OF_VARIABLES, definition_ids, merged, setting_names
+from ..module_utils.agent_config import definition_ids, merged
 from .ports import ports_of
-from .variables import PREFIX, undefined_error
 from .wheelhouse import choose
 
 Json = Mapping[str, Any]
@@ -123,28 +122,6 @@ def listener_warnings(model: Json, host: Json) -> Iterator[str]:
                 f"the node would not start with a listener on {address}:{port} (ports.{listener}), because {reason}."
                 " Before the next restart or reboot, correct that, or choose another address or port"
             )
-
-
-def losses(model: Json, host: Json) -> Iterator[str]:
-    """Yield an error for each undefined variable because of which the play would remove something from the host."""
-    previous = host.get("configured", {})
-    overrides = model["config"]
-    removed = removed_ids(model, host)
-    built_in = {"mesh_gateway": "mesh-gateway", "https_port": "rostra-agent"}
-    lost_settings = set(previous.get("settings", ())) - set(setting_names(overrides))
-    is_new_version = host["needs_file"] and not model["is_packaged"] and not model["envoy_package"]
-    lost = {
-        "services": removed["services"] - set(built_in.values()) if "services" not in overrides else (),
-        "checks": removed["checks"] if "checks" not in overrides else (),
-        **{name: removed["services"] & {service} for name, service in built_in.items()},
-        "config": lost_settings - SETTINGS_OF_VARIABLES,
-        "offline_key_prefixes": lost_settings & {"offline_start.key_prefixes"},
-        "max_feature_level": lost_settings & {"max_feature_level"},
-        "firewall": ["the firewall rules"] if host.get("has_rules") else (),
-        "envoy": ["Envoy"] if host.get("has_envoy") and is_new_version else (),
-    }
-    for name in (name for name in model["undefined"] if lost[name]):
-        yield undefined_error(PREFIX + name, f"remove {', '.join(sorted(lost[name]))} from the host")
 
 
 def removed_ids(model: Json, host: Json) -> dict[str, set[str]]:

@@ -11,6 +11,7 @@ from typing import Any
 
 from . import preflight
 from .fleet import Report, some_of
+from .losses import losses
 from .model import Inventory
 
 Json = Mapping[str, Any]
@@ -39,7 +40,7 @@ class Run:
         file_problem = cache(preflight.file_problem)
         for name, (model, host) in self._inspected.items():
             report.add(name, *(file_problem(*needed) for needed in preflight.missing_files(model, host)))
-            report.add(name, *preflight.losses(model, host))
+            report.add(name, *losses(model, host))
             report.add(name, _shut_out(model, host, rules))
         for preview in previews:
             report.add(preview["item"]["host"], *preview.get("undefined", ()))

@@ -1,0 +1,31 @@
+"""Find what a play would remove from a host only because a variable is undefined."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ..module_utils.agent_config import SETTINGS_OF_VARIABLES, setting_names
+from .preflight import Json, removed_ids
+from .variables import PREFIX, undefined_error
+
+
+def losses(model: Json, host: Json) -> Iterator[str]:
+    """Yield an error for each undefined variable because of which the play would remove something from the host."""
+    previous = host.get("configured", {})
+    overrides = model["config"]
+    removed = removed_ids(model, host)
+    built_in = {"mesh_gateway": "mesh-gateway", "https_port": "rostra-agent"}
+    lost_settings = set(previous.get("settings", ())) - set(setting_names(overrides))
+    is_new_version = host["needs_file"] and not model["is_packaged"] and not model["envoy_package"]
+    lost = {
+        "services": removed["services"] - set(built_in.values()) if "services" not in overrides else (),
+        "checks": removed["checks"] if "checks" not in overrides else (),
+        **{name: removed["services"] & {service} for name, service in built_in.items()},
+        "config": lost_settings - SETTINGS_OF_VARIABLES,
+        "offline_key_prefixes": lost_settings & {"offline_start.key_prefixes"},
+        "max_feature_level": lost_settings & {"max_feature_level"},
+        "firewall": ["the firewall rules"] if host.get("has_rules") else (),
+        "envoy": ["Envoy"] if host.get("has_envoy") and is_new_version else (),
+    }
+    for name in (name for name in model["undefined"] if lost[name]):
+        yield undefined_error(PREFIX + name, f"remove {', '.join(sorted(lost[name]))} from the host")
