@@ -34,7 +34,7 @@ Entries = dict[EntryKey, Json]
 
 
 class Setting(NamedTuple):
-    """What decides about calls, beside the entries.
+    """The inputs besides the entries that decide whether a call is allowed.
 
     `marked` has the source and destination of each deny that the Ansible module has marked as this owner's. `writer`
     tells runs without an owner apart.

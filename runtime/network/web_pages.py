@@ -63,7 +63,7 @@ def foreign_origin(method: str, headers: Headers, allowed: Container[str]) -> st
 
 
 def rebindable_name(headers: Headers, ports: Container[int], own_domains: Iterable[str] = ()) -> str:
-    """Return the name in `Host` if a stranger's DNS server may have resolved it, or "".
+    """Return the name in `Host` if an untrusted DNS server may have resolved it, or "".
 
     `ports` are those at which clients reach the listener. A request for another port has passed a reverse proxy.
     Call this for a browser's plain HTTP on loopback, and pass a name on to `is_local_name`.

@@ -1,4 +1,4 @@
-"""What `rostra config apply` deletes, and whose denies it ends, against a real server."""
+"""Test which entries and denies `rostra config apply` removes, against a real server."""
 
 from __future__ import annotations
 
