@@ -39,7 +39,7 @@ GATEWAY_BUFFER_BYTES = 32 << 10
 #: Only a buffered request can be retried.
 GATEWAY_RETRY_BODY_KB = 1024
 
-STREAM_IDLE_S = 300
+GATEWAY_IDLE_S = 3600
 _CLIENT_IDLE = "3600s"
 #: A request is lost if the server closes an idle connection just as Envoy reuses it, so Envoy must close first. The
 #: shortest default among common servers is gunicorn's 2 s, and most servers cannot be set to less than 1 s.
@@ -156,7 +156,9 @@ def connection_manager(config: Json, common: Json, *, allows_resets: bool = Fals
         "http2_protocol_options": _HTTP2 | http2 | (_NO_RESET_RATE_LIMIT if allows_resets else {}),
         "common_http_protocol_options": {"max_headers_count": HEADERS_MAX, "idle_timeout": _CLIENT_IDLE} | common,
         "max_request_headers_kb": config.get("max_request_headers_kb") or REQUEST_HEADERS_KB,
-        "stream_idle_timeout": f"{STREAM_IDLE_S}s",
+        "stream_idle_timeout": "0s",
+        # Otherwise Envoy discards the rest of a response if the client reads nothing for a second before the close.
+        "delayed_close_timeout": "0s",
         "upgrade_configs": [{"upgrade_type": "websocket"}],
         "proxy_100_continue": True,
         "server_header_transformation": "APPEND_IF_ABSENT",
@@ -167,6 +169,7 @@ def for_untrusted(config: Json) -> Json:
     """Return the settings that replace those of `connection_manager` for clients outside the mesh."""
     return {
         "request_headers_timeout": "30s",
+        "stream_idle_timeout": f"{GATEWAY_IDLE_S}s",
         "server_header_transformation": "OVERWRITE",
         "http2_protocol_options": {
             "allow_connect": True,
@@ -198,7 +201,12 @@ def for_inbound(config: Json, protocol: str, common: Json) -> Json:
     if protocol != "http" and size_kb >= REQUEST_HEADERS_KB:  # callers do not apply a lower limit
         size_kb = min(size_kb + 4, OUTBOUND_HEADERS_KB)
     count = {"max_headers_count": HEADERS_MAX + 100}
-    return {"max_request_headers_kb": size_kb, "common_http_protocol_options": common | count}
+    return {
+        "max_request_headers_kb": size_kb,
+        "common_http_protocol_options": common | count,
+        # After an early response, such as 413, an immediate close would reset a caller that has not yet read it.
+        "delayed_close_timeout": "1s",
+    }
 
 
 def retry_buffer(config: Json, default_kb: int = 0) -> Json:

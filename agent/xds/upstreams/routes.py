@@ -1,18 +1,15 @@
 """Compile a discovery chain to routes: matches, weights, retries, timeouts, mirrors and session affinity.
 
 By default, a route retries any request that never reached an application. Unless its config entry has retry settings,
-it also retries requests with a safe method (RFC 9110, 9.2.1) after a reset, and hedges them: if there is no response
-after a third of the timeout, a second attempt goes to another instance.
-
-The default timeouts are made for single requests, so event streams and gRPC calls get routes of their own.
+it also retries requests with a safe method (RFC 9110, 9.2.1) after a reset. A route has no timeout by default.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import NamedTuple
 
-from rostra.agent.xds import defaults, invalid_matches, shapes
+from rostra.agent.xds import invalid_matches, shapes
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.shapes import (
     ORIGIN,
@@ -30,21 +27,17 @@ from rostra.agent.xds.traffic import Outbound
 from rostra.agent.xds.upstreams import attempts, remote
 from rostra.agent.xds.upstreams.clusters import CHOICES, add_resolver, can_strand, healthy
 from rostra.mesh.fields import Cursor, Decoder, Json
-from rostra.mesh.kinds.parts import REQUEST_TIMEOUT_NS, RETRIES
+from rostra.mesh.kinds.parts import RETRIES
 from rostra.mesh.kinds.routing import ROUTE, http_match
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
-from rostra.wire.values.durations import SECOND
 
 _NEVER_ARRIVED = ("connect-failure", "refused-stream", "reset-before-request", "retriable-headers")
 #: Enough for one request to eject a dead instance with five failures, and then to reach one that was ejected before.
 _RETRIES_PAST_EJECTION = 6
-_IDLE_NS = defaults.STREAM_IDLE_S * SECOND
 _SAFE = shapes.header_tests({"Methods": ("GET", "HEAD", "OPTIONS")})
-_EVENTS = {"name": "accept", "string_match": {"contains": "text/event-stream", "ignore_case": True}}
 _GRPC = {"name": "content-type", "string_match": {"prefix": "application/grpc"}}
-_DEADLINE = {"name": "grpc-timeout", "present_match": True}
 #: Without this timer, the server's error at the deadline could arrive first, and would count towards ejection.
-_UNTIL_DEADLINE = {"grpc_timeout_header_max": "0s"}
+_UNTIL_DEADLINE = {"max_stream_duration": {"grpc_timeout_header_max": "0s"}}
 _ELSEWHERE = {
     "name": "envoy.retry_host_predicates.previous_hosts",
     "typed_config": typed("retry.host.previous_hosts.v3.PreviousHostsPredicate"),
@@ -132,22 +125,21 @@ def of_invalid(match: Json) -> list[Json]:
 
 
 def _of_match(compiled: Compiled, step: Step, legs: list[Leg], match: Json) -> list[Json]:
-    """Return the routes for streams, then one for safe methods if they get extra retries, then one for the rest."""
+    """Return a route for gRPC calls, then one for safe methods if they get extra retries, then one for the rest."""
     to = step.to
     for leg in legs:  # even at weight 0, to keep connections and stats
         add_resolver(compiled, leg.outbound, leg.resolver)
     legs = _in_use(compiled, legs)
     if not legs:
         return [refusal(match, 503, "route_without_service")]
-    is_grpc = legs[0].outbound.chain["Protocol"] == "grpc"
+    protocol = legs[0].outbound.chain["Protocol"]
     timeouts = (holder.get("RequestTimeout") for holder in (to, *(leg.node["Resolver"] for leg in legs)))
-    configured_ns = next(filter(None, timeouts), 0)
-    timeout_ns = configured_ns or (0 if is_grpc else REQUEST_TIMEOUT_NS)  # gRPC has deadlines
+    timeout_ns = next(filter(None, timeouts), 0)
     count = max(map(_default_retries, legs))
     action = _clusters(compiled, legs) | some(
         timeout=duration(timeout_ns),
-        idle_timeout=("IdleTimeout" in to or timeout_ns > _IDLE_NS) and duration(to.get("IdleTimeout", timeout_ns)),
-        max_stream_duration=is_grpc and _UNTIL_DEADLINE,
+        idle_timeout="IdleTimeout" in to and duration(to["IdleTimeout"]),
+        **(_UNTIL_DEADLINE if protocol == "grpc" else {}),
         **(shapes.prefix_rewrite(step.match, to["PrefixRewrite"]) if "PrefixRewrite" in to else {}),
         retry_policy=to.get("NumRetries") != 0 and _retries(to, count),
         hash_policy=next(filter(None, (hash_policies(leg.node) for leg in legs)), None),
@@ -161,15 +153,13 @@ def _of_match(compiled: Compiled, step: Step, legs: list[Leg], match: Json) -> l
     route = {"match": match, "route": action} | changes_of(to)
     if refused := if_too_many_headers(compiled, route, legs[0].outbound.name):
         return [refused]
-    streams = list(_for_streams(route, to, legs[0].outbound.chain["Protocol"], configured_ns))
-    if is_grpc or any(field.name in to for field in RETRIES):
-        return [*streams, route]
-    has_others = timeout_ns > 0 and all(healthy(leg.outbound, leg.resolver) > 1 for leg in legs)
-    hedges = has_others and "hash_policy" not in action
-    policy = some(NumRetries=count, RetryOn=("reset",), PerTryTimeout=hedges and timeout_ns // 3)
-    safe = action | {"retry_policy": _retries(policy, count)}
-    safe |= some(hedge_policy=hedges and {"hedge_on_per_try_timeout": True})
-    return [*streams, shapes.narrowed(route | {"route": safe}, *_SAFE), route]
+    if protocol == "grpc":
+        return [route]
+    calls = [shapes.narrowed(route | {"route": action | _UNTIL_DEADLINE}, _GRPC)] if protocol == "http2" else []
+    if any(field.name in to for field in RETRIES):
+        return [*calls, route]
+    safe = action | {"retry_policy": _retries({"NumRetries": count, "RetryOn": ("reset",)}, count)}
+    return [*calls, shapes.narrowed(route | {"route": safe}, *_SAFE), route]
 
 
 def if_too_many_headers(compiled: Compiled, route: Json, service: str) -> Json:
@@ -197,20 +187,6 @@ def _default_retries(leg: Leg) -> int:
         return remote.NUM_RETRIES
     priorities = leg.outbound.endpoints.get(leg.node["Resolver"]["Target"], ())
     return _RETRIES_PAST_EJECTION if healthy(leg.outbound, leg.resolver) > 1 and can_strand(priorities) else 2
-
-
-def _for_streams(route: Json, to: Json, protocol: str, configured_ns: int) -> Iterator[Json]:
-    """Yield copies of `route` without the default timeouts that would cut a stream. Configured timeouts still apply."""
-    action = route["route"]
-    call = action | {"timeout": duration(configured_ns), "max_stream_duration": _UNTIL_DEADLINE}
-    if protocol != "http" and "IdleTimeout" not in to:
-        yield shapes.narrowed(route | {"route": call | {"idle_timeout": "0s"}}, _DEADLINE, _GRPC)
-    if protocol == "http2":
-        yield shapes.narrowed(route | {"route": call}, _GRPC)
-    if protocol != "grpc" and not configured_ns:
-        # Unlike the route's timeout, that of an attempt ends when the response begins.
-        attempts = {"per_try_timeout": action["timeout"]} | action.get("retry_policy", {})
-        yield shapes.narrowed(route | {"route": action | {"timeout": "0s", "retry_policy": attempts}}, _EVENTS)
 
 
 def changes_of(holder: Json) -> Json:
