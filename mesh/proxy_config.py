@@ -143,6 +143,7 @@ PROXY = Table(
     *_fields(NAME, "bind_address", Support(ALL_PROXIES)),
     *_fields(PORT, "bind_port", Support(RECEIVERS | Proxy.MESH_GATEWAY)),
     *_fields(SWITCH, "supervise", CONTROL_PLANE),
+    *_fields(Number(0, 3_600_000), "drain_timeout_ms", CONTROL_PLANE),
     *_fields(
         SWITCH,
         "require_sni",
