@@ -13,7 +13,7 @@ from rostra.agent.xds import defaults, invalid_matches, proxy_protocol, shapes, 
 from rostra.agent.xds.authorization import jwt_reasons, jwt_rules, rbac
 from rostra.agent.xds.authorization.rules import ALL, all_of, any_of, denied_by, metadata, negated
 from rostra.agent.xds.filters import forwarded, jwt, limits
-from rostra.agent.xds.listeners import domains
+from rostra.agent.xds.listeners import domains, path_normalization
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import (
@@ -461,6 +461,7 @@ def _of_requests(
         response_headers_to_remove=[UNSENT, DENIED],
         typed_per_filter_config=limits.rates(compiled, own, trusts_hops=bool(hops)) | rbac.for_demands([*demands]),
     )
+    table, normalization = path_normalization.at_gateway(own, table)
     tokens = [
         *([verifier.http_filter()] if verifier else []),
         *rbac.judging(has_jwt_filter=bool(verifier), allows=True),
@@ -473,7 +474,8 @@ def _of_requests(
         jwt_reasons.replies(401) if verifier else [],
         **protective(early_header_mutation_extensions=early),
         use_remote_address=True,
-        **protective(xff_num_trusted_hops=hops, normalize_path=True),
+        **protective(xff_num_trusted_hops=hops),
+        **normalization,
         strip_trailing_host_dot=True,
         **defaults.for_untrusted(own.config),
         **flows.of_requests(compiled.own, listener["Protocol"], is_edge=True, has_jwt_filter=bool(verifier)),
