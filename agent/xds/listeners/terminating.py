@@ -78,8 +78,13 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
     plan = attempts.of_gateway(compiled.own) if linked.inbound.protocol == "tcp" else None
     if plan:
         settings |= plan.of_cluster(timeout_ns, is_default="connect_timeout_ms" not in own.config)
-    ejects_all = any(map(clusters.can_strand, linked.endpoints.values()))
-    settings |= clusters.balancing(resolver.get("LoadBalancer", {}), {}, linked.inbound.protocol, ejects_all=ejects_all)
+    settings |= clusters.balancing(
+        resolver.get("LoadBalancer", {}),
+        {},
+        linked.inbound.protocol,
+        ejects_all=any(map(clusters.can_strand, linked.endpoints.values())),
+        has_fallback=any(len(priorities) > 1 for priorities in linked.endpoints.values()),
+    )
     settings |= remote.KEEPALIVE
     if "CAFile" in link:
         files = [tls.certificate("filename", link["CertFile"], link["KeyFile"])] if "CertFile" in link else []

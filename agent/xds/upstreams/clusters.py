@@ -63,6 +63,10 @@ _BRIEF_EJECTION = {
 _NO_EJECTION = {"enforcing_consecutive_5xx": 0, "enforcing_success_rate": 0}
 #: For an Envoy that gets no lists.
 _EJECTION_WITHOUT_LISTS = _BRIEF_EJECTION | {"max_ejection_percent": 99}
+#: Counts only 502 to 504, as which Envoy also counts a failed connection or a timeout.
+_ONLY_UNAVAILABLE = _NO_EJECTION | {"enforcing_consecutive_gateway_failure": 100}
+#: With this panic threshold, Envoy uses all endpoints once it has ejected them all.
+_NEVER_REFUSES: Json = {"common_lb_config": {"healthy_panic_threshold": {"value": 1}, "update_merge_window": "0s"}}
 #: Makes Envoy use the next priority or target only when the current one has no healthy endpoint.
 _UNTIL_THE_LAST = {"overprovisioning_factor": 100_000}
 _HASHING = ("RING_HASH", "MAGLEV")
@@ -117,17 +121,20 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
     settings: Json = {"connect_timeout": duration(timeout_ns)}
     settings |= defaults.breakers(outbound.config.get("limits", {})) | flows.of_target(compiled.own, targets[0])
     each = settings | defaults.pool(outbound.chain["Protocol"], _reuse(outbound))
-    ejects_all = len(targets) > 1 or can_strand(outbound.endpoints.get(targets[0]["ID"], ()))
-    each |= balancing(node.get("LoadBalancer", {}), outbound.config, outbound.chain["Protocol"], ejects_all=ejects_all)
-    each |= remote.KEEPALIVE
-    if len(targets) > 1:  # prefer the next target to a failing instance
-        each["common_lb_config"] = {"healthy_panic_threshold": {}, "update_merge_window": "0s"}
+    first = outbound.endpoints.get(targets[0]["ID"], ())
+    each |= remote.KEEPALIVE | balancing(
+        node.get("LoadBalancer", {}),
+        outbound.config,
+        outbound.chain["Protocol"],
+        ejects_all=len(targets) > 1 or can_strand(first),
+        has_fallback=len(targets) > 1 or len(first) > 1,
+    )
     plan = None if outbound.is_http else attempts.of_upstream(compiled.own, outbound, node)
     members = []
     for i, target in enumerate(targets):
         member = f"failover-target~{i}~{name}" if len(targets) > 1 else name
         priorities = outbound.endpoints.get(target["ID"], ())
-        own = each | _to_target(compiled, target) | (_last_one_stays() if _is_last(outbound, targets[i:]) else {})
+        own = each | _to_target(compiled, target)
         if plan:
             own |= plan.of_cluster(timeout_ns, is_default=timeout_ns == CONNECT_TIMEOUT_NS) | _policy(plan, node)
         members.append(add_cluster(compiled, member, priorities, own, plan, ejects=_has_check(outbound)))
@@ -170,7 +177,9 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
         route = ways[0]
         each: Json = {"connect_timeout": duration(route.connect_timeout_ns)} | breakers
         each |= defaults.pool(protocol, _reuse(outbound), remote.pings(route))
-        each |= balancing(node.get("LoadBalancer", {}), outbound.config, protocol) | remote.keepalive(route, protocol)
+        has_fallback = len(groups) > 1 or len(outbound.endpoints.get(route.id, ())) > 1
+        each |= balancing(node.get("LoadBalancer", {}), outbound.config, protocol, has_fallback=has_fallback)
+        each |= remote.keepalive(route, protocol)
         each["outlier_detection"] |= remote.ejection(route, check, has_alternatives=has_alternatives)
         each |= flows.of_target(compiled.own, route.target, route.site)
         each |= tls.to_mesh(compiled.own, ways[-1].server_name, route.identity)  # instances accept a gateway's name too
@@ -316,14 +325,22 @@ def assignment(priorities: Iterable[Iterable[Endpoint]]) -> Json:
     return {"endpoints": groups, "policy": _UNTIL_THE_LAST}
 
 
-def balancing(balancer: Json, config: Json, protocol: str, *, ejects_all: bool = False) -> Json:
-    """Return a cluster's load balancing and outlier detection settings."""
+def balancing(
+    balancer: Json, config: Json, protocol: str, *, ejects_all: bool = False, has_fallback: bool = False
+) -> Json:
+    """Return a cluster's load balancing and outlier detection settings.
+
+    With `has_fallback`, ejections can move traffic to another priority or target. A request that fails with 500 would
+    fail at any instance, so by default it moves neither that traffic nor sessions.
+    """
     policy = balancer.get("Policy", "least_request")
     given = config.get("passive_health_check", {})
     ejection = {"max_ejection_percent": 100 if ejects_all else 50, "always_eject_one_host": True}
+    if "passive_health_check" not in config and (has_fallback or policy.upper() in _HASHING):
+        ejection |= _ONLY_UNAVAILABLE
     ejection |= {theirs: given[ours] for ours, theirs in _EJECTION.items() if ours in given}
     times = {name: duration(given[name]) for name in ("interval", "base_ejection_time") if name in given}
-    found: Json = {"lb_policy": policy.upper(), "outlier_detection": ejection | times} | _last_one_stays()
+    found: Json = {"lb_policy": policy.upper(), "outlier_detection": ejection | times} | _NEVER_REFUSES
     if given.get("base_ejection_time", 0) > 300 * SECOND:  # Envoy's default maximum
         found["outlier_detection"]["max_ejection_time"] = times["base_ejection_time"]
     if policy == "ring_hash":
@@ -333,16 +350,6 @@ def balancing(balancer: Json, config: Json, protocol: str, *, ejects_all: bool =
     ):
         found["least_request_lb_config"] = {"choice_count": max(2, choices)}
     return found
-
-
-def _last_one_stays() -> Json:
-    """Return a panic threshold with which Envoy still uses the endpoints if all of them are ejected."""
-    return {"common_lb_config": {"healthy_panic_threshold": {"value": 1}, "update_merge_window": "0s"}}
-
-
-def _is_last(outbound: Outbound, targets: list[Json]) -> bool:
-    """Return whether `targets[0]` is the last usable failover target, because no later target has an endpoint."""
-    return not any(outbound.endpoints.get(target["ID"]) for target in targets[1:])
 
 
 def _reuse(outbound: Outbound) -> Json:

@@ -333,7 +333,7 @@ def test_failover_when_instances_fail_checks_or_requests(shop: Shop) -> None:
     reaches(shop.web, "spare")
     shop.health("pass", "a", "b")
     reaches(shop.web, "a", "b")
-    shop.apps["a"].status = shop.apps["b"].status = lambda: 500
+    shop.apps["a"].status = shop.apps["b"].status = lambda: 503
     reaches(shop.web, "spare")
 
 
