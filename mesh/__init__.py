@@ -6,6 +6,7 @@ expressions.py   regular expressions as Envoy compiles them
 chain.py         compiles discovery chains; `graph.py` validates entries against each other
 bootstrap.py     the order in which bootstrap entries are written, and substitutes for refused intentions
 merge.py         merges central defaults into a proxy's registration; `proxy_config.py` has its `config` keys
+route_defaults.py  chooses the timeouts and retries of a route
 authorizers.py   finds authorization services that would call themselves
 gateways.py      binds routes to listeners; `hosts.py` compares host names
 virtual.py       virtual IPs for transparent proxies

@@ -11,9 +11,10 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import NamedTuple, TypeVar
 
+from rostra.mesh import route_defaults
 from rostra.mesh.entries import GLOBAL, EntryKey, Find, title
 from rostra.mesh.fields import Json
-from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
+from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, ROUTE_DEFAULTS
 from rostra.mesh.kinds.routing import CLOSE_STALE, HASHING, ROUTE
 from rostra.mesh.server_names import internal_name
 from rostra.wire.errors import BadRequest
@@ -26,7 +27,7 @@ CONNECT_TIMEOUT_NS = 5 * SECOND
 STEPS_MAX = 1024
 NESTING_MAX = 16
 #: The fields of service-defaults that affect a chain.
-_OF_DEFAULTS = ("Kind", "Name", "Protocol", "MeshGateway", "ExternalSNI", "NearestSites")
+_OF_DEFAULTS = ("Kind", "Name", "Protocol", "MeshGateway", "ExternalSNI", "NearestSites", ROUTE_DEFAULTS)
 #: The fields with which a redirect or a failover leaves its site.
 _OF_SITES = frozenset(("Datacenter", "Datacenters", "Peer"))
 
@@ -269,12 +270,25 @@ class _Compiler:
                 self._because(name, f"{title(resolver)} sets {field}")
         copied = ("RequestTimeout", "PrioritizeByLocality", CLOSE_STALE)
         shown |= {field: resolver[field] for field in copied if field in resolver}
+        shown |= self._route_defaults(name, target, resolver)
         if others := [self._resolved(other)[0].id for other in _failovers(target, resolver) if other != target]:
             shown["Failover"] = {"Targets": others}
             self._because(name, f"{title(resolver)} fails over to {', '.join(others)}")
         if nearest := self._nearest_sites(name, target, resolver):
             shown["Failover"] = {"Targets": others, "NearestSites": nearest}
         return self._node("resolver", target.id, Resolver=shown, LoadBalancer=resolver.get("LoadBalancer"))
+
+    def _route_defaults(self, node: str, target: _Target, resolver: Json) -> Json:
+        """Return the `RouteDefaults` of a target's service as a field of its resolver node, or {} if it has none.
+
+        Each caller adds those of its own proxy-defaults, which therefore also apply to peers and prepared queries.
+        """
+        own = self._find(("service-defaults", target.service.lower())) or {}
+        general = {} if target.peer else self._find(GLOBAL) or {}
+        if self._protocol in HTTP_PROTOCOLS:
+            for entry, fields in route_defaults.in_effect(resolver, own, general):
+                self._because(node, f"{title(entry)} sets {', '.join(fields)} for routes that do not")
+        return {ROUTE_DEFAULTS: own[ROUTE_DEFAULTS]} if ROUTE_DEFAULTS in own else {}
 
     def _nearest_sites(self, node: str, target: _Target, resolver: Json) -> Json:
         """Return the settings of a target's failover to the nearest sites, or {} if it has none.

@@ -14,6 +14,7 @@ from rostra.mesh.fields import Cursor, Decoder, FieldError, Json, did_you_mean
 from rostra.mesh.kinds import defaults, gateways, intentions, routing, telemetry, traffic
 from rostra.mesh.kinds.extensions import expressions_in
 from rostra.mesh.kinds.kind import OF_SERVICE, Kind
+from rostra.mesh.kinds.parts import ROUTE_DEFAULTS
 from rostra.wire.errors import BadRequest
 
 #: The kind, and the name in lower case.
@@ -134,6 +135,11 @@ def field_of_level_8(entry: Json) -> str:
         elif type(value) is tuple:
             values += value
     return ""
+
+
+def field_of_level_12(entry: Json) -> str:
+    """Name a field of the entry that servers below feature level 12 cannot store, or return ""."""
+    return ROUTE_DEFAULTS if ROUTE_DEFAULTS in entry else ""
 
 
 def without_zeros_of_level_8(entry: Json) -> Json:

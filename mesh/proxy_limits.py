@@ -28,8 +28,12 @@ REQUESTS = Limit("MaxConcurrentRequests", "requests got 503", _OF_UPSTREAM)
 RETRIES = Limit("RetryBudgetPercent", "requests were not retried", "repair the failing instances, or raise it")
 INBOUND = Limit("MaxInboundConnections", "connections were refused", "raise or remove it, or add instances")
 FLAG = Limit("-max-connections", "connections were refused", "raise or remove this flag of `rostra connect proxy`")
-REQUEST_TIME = Limit("RequestTimeout", "requests were ended", "raise it in a service-resolver or a route")
-IDLE_TIME = Limit("IdleTimeout", "idle streams were closed", "raise it in a route, or send keep-alive messages")
+REQUEST_TIME = Limit(
+    "RequestTimeout", "requests were ended", "raise it in a route, a service-resolver or RouteDefaults"
+)
+IDLE_TIME = Limit(
+    "IdleTimeout", "idle streams were closed", "raise it in a route or RouteDefaults, or send keep-alive messages"
+)
 HEADER_SIZE = Limit("MaxRequestHeadersKB", "requests were refused", "raise it in the destination's service-defaults")
 HEADER_COUNT = Limit("header count", f"requests with over {HEADERS_MAX:,} headers were refused", "send fewer headers")
 RETRY_BODY = Limit("max_retry_body_kb", "requests were too large to retry", "raise it in the calling proxy's config")

@@ -15,10 +15,12 @@ from rostra.agent.xds.listeners import gateways, mesh_gateway, sidecar, terminat
 from rostra.agent.xds.observability import telemetry
 from rostra.agent.xds.shapes import EXTENSIONS, KINDS, LISTENERS, ROUTES, Compiled, Own
 from rostra.agent.xds.traffic import Traffic
-from rostra.agent.xds.upstreams import switchover
+from rostra.agent.xds.upstreams import repeats, switchover
 from rostra.connect_proxy.snapshot import Address, ProxySnapshot
+from rostra.mesh.entries import GLOBAL
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, INGRESS, TERMINATING
+from rostra.mesh.kinds.parts import ROUTE_DEFAULTS
 from rostra.runtime.observability.tracebacks import describe
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 
@@ -47,6 +49,8 @@ class Compiler:
         mesh = traffic.own.entries.get(("mesh", "mesh"), {})
         own = Own(s.service, s.trust_domain, s.datacenter, s.default_allow, mesh, s.targets, self._scope)
         own = own._replace(setting=traffic.setting, replaces_forwarded=traffic.replaces_forwarded, node=s.node)
+        general = traffic.own.entries.get(GLOBAL, {}).get(ROUTE_DEFAULTS, {})
+        own = own._replace(route_defaults=general, is_edge=traffic.kind in (INGRESS, API))
         if traffic.setting.connections_log:
             own = own._replace(proxy_id=s.proxy_id)
         if is_observed := any(traffic.telemetry):
@@ -63,12 +67,13 @@ class Compiler:
                     add(compiled, *given)
                     if add in _OUTBOUND:
                         forwarded.send_port(compiled)
+                        repeats.limit(compiled)
                     if own.setting.connections_log:
                         open_connections.add_reports(compiled, extensions.items, traffic)
                     if extensions.items:
                         extend(compiled, extensions)
                     if is_observed:
-                        telemetry.observe(compiled, traffic.kind in (INGRESS, API))
+                        telemetry.observe(compiled, own.is_edge)
                 except Exception as error:  # an upstream's entries are untrusted, and must not block a deny
                     text = f"{name} cannot be configured, and is closed: {describe(error)}"
                     compiled = Compiled(own, problems=[Problem(text, REFUSES_SOME)])

@@ -77,6 +77,10 @@ class Own(NamedTuple):
     #: The agent's setting `proxy.replace_forwarded_headers`.
     replaces_forwarded: bool = False
     node: str = ""
+    #: The `RouteDefaults` of proxy-defaults.
+    route_defaults: Json = {}
+    #: Whether the proxy is an API or ingress gateway.
+    is_edge: bool = False
 
     def upstream_stat(self, target: str, site: str) -> str:
         """Return the stat prefix of a filter chain that leads to `[SUBSET.]SERVICE`."""

@@ -95,6 +95,12 @@ _OF_PROXIES = (
     ),
     ENVOY_EXTENSIONS,
 )
+_ROUTE_DEFAULTS = Table(
+    *parts.TIMEOUTS,
+    *(field for field in parts.RETRIES if field.name != "PerTryTimeout"),
+    unsupported={"PerTryTimeout": "set it on a route, beside that route's RequestTimeout"},
+    title="Route defaults",
+)
 
 # -- service-defaults -------------------------------------------------------------------------------------------------
 
@@ -200,6 +206,13 @@ SERVICE_DEFAULTS = Kind(
         "Settings for this service's upstreams.",
         "1.10",
         support=Support(SIDECARS, listeners="upstreams"),
+    ),
+    Field(
+        parts.ROUTE_DEFAULTS,
+        _ROUTE_DEFAULTS,
+        "Timeouts and retries of the requests to this service, unless a route or its resolver sets them.",
+        "Rostra",
+        support=Support(HTTP),
     ),
     Field(
         "Destination",
@@ -338,6 +351,14 @@ PROXY_DEFAULTS = Kind(
         "Services without a `Failover` of their own fail over to up to 16 federated datacenters, nearest first.",
         "Rostra",
         support=Support(CALLERS),
+    ),
+    Field(
+        parts.ROUTE_DEFAULTS,
+        _ROUTE_DEFAULTS,
+        "Timeouts and retries of all requests, unless a route, a resolver or the destination's service-defaults sets "
+        "them. This `RequestTimeout` does not apply to gRPC calls.",
+        "Rostra",
+        support=Support(CALLERS & HTTP, listeners="upstreams"),
     ),
     parts.LOCALITY,
     since="1.5",

@@ -165,7 +165,8 @@ EXPOSE_SUPPORT = Support(ENVOY_SIDECARS, moves=True)
 
 # -- HTTP -------------------------------------------------------------------------------------------------------------
 
-REQUEST_TIMEOUT_NS = 15 * SECOND
+REQUEST_TIMEOUT_NS = 0
+ROUTE_DEFAULTS = "RouteDefaults"
 #: RFC 9110, 5.6.2.
 _TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 
@@ -231,11 +232,15 @@ TIMEOUTS = (
     Subfield(
         "RequestTimeout",
         TIMEOUT,
-        "Timeout of a request, including retries. Negative: none, the default for gRPC. If it is unset, a "
-        "resolver's RequestTimeout applies.",
-        default="15s",
+        "Timeout of a request, including retries, until the last byte of the response. Negative: none. If it is unset, "
+        "that of the resolver, service-defaults or proxy-defaults applies, in this order, or else none.",
     ),
-    Subfield("IdleTimeout", TIMEOUT, "Timeout while a request transfers no data. A negative value disables it."),
+    Subfield(
+        "IdleTimeout",
+        TIMEOUT,
+        "Timeout while a request transfers no data. Negative: none. If it is unset, that of service-defaults or "
+        "proxy-defaults applies, or else none in a sidecar and one hour at a gateway.",
+    ),
 )
 RETRIES = (
     Subfield("NumRetries", COUNT, "Maximum number of retries. 0 disables retries.", keeps_zero=True),

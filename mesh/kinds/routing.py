@@ -393,10 +393,8 @@ RESOLVER = Kind(
     Field(
         "RequestTimeout",
         parts.TIMEOUT,
-        "Timeout of a request. Negative: none, the default for gRPC. For event streams, the default applies only "
-        "until the response begins.",
+        "Timeout of a request, unless its route sets one. Negative: none. It overrides `RouteDefaults`.",
         "1.15",
-        "15s",
         support=Support(CALLERS & HTTP),
     ),
     Field(

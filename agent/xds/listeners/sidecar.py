@@ -111,7 +111,8 @@ def add_exposed(compiled: Compiled, paths: tuple[Json, ...], at: Address, local:
         protocol = path.get("protocol", "http")
         settings = defaults.application_pool(protocol, {}) | defaults.breakers(defaults.EXPOSED_LIMITS)
         cluster = _add_local(compiled, f"exposed_cluster_{to.port}_{protocol}", to, settings)
-        found += [{"match": {"path": one}, "route": {"cluster": cluster}} for one in spellings.uniform(path["path"])]
+        action = {"cluster": cluster, "timeout": "0s"}
+        found += [{"match": {"path": one}, "route": action} for one in spellings.uniform(path["path"])]
     stat = f"exposed_path_filter_{name}_{at.port}"
     named = compiled.add(ROUTES, stat, {"virtual_hosts": [routes.host(stat, found)]})
     only = shapes.http_proxy(compiled.own.stat(stat), named, {}, **defaults.for_untrusted({}))

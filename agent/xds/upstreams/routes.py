@@ -1,7 +1,8 @@
 """Compile a discovery chain to routes: matches, weights, retries, timeouts, mirrors and session affinity.
 
-By default, a route retries any request that never reached an application. Unless its config entry has retry settings,
-it also retries requests with a safe method (RFC 9110, 9.2.1) after a reset. A route has no timeout by default.
+By default, a route retries any request that never reached an application. Unless a config entry has retry settings,
+it also repeats a request with a safe method once after a lost connection: see `repeats.py`. A route has no timeout
+unless an entry sets one.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from rostra.agent.xds import invalid_matches, shapes
+from rostra.agent.xds import defaults, invalid_matches, shapes
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.shapes import (
     ORIGIN,
@@ -24,17 +25,17 @@ from rostra.agent.xds.shapes import (
     typed,
 )
 from rostra.agent.xds.traffic import Outbound
-from rostra.agent.xds.upstreams import attempts, remote
+from rostra.agent.xds.upstreams import attempts, remote, repeats
 from rostra.agent.xds.upstreams.clusters import CHOICES, add_resolver, can_strand, healthy
+from rostra.mesh import route_defaults
 from rostra.mesh.fields import Cursor, Decoder, Json
-from rostra.mesh.kinds.parts import RETRIES
 from rostra.mesh.kinds.routing import ROUTE, http_match
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
+from rostra.wire.values.durations import SECOND
 
 _NEVER_ARRIVED = ("connect-failure", "refused-stream", "reset-before-request", "retriable-headers")
 #: Enough for one request to eject a dead instance with five failures, and then to reach one that was ejected before.
 _RETRIES_PAST_EJECTION = 6
-_SAFE = shapes.header_tests({"Methods": ("GET", "HEAD", "OPTIONS")})
 _GRPC = {"name": "content-type", "string_match": {"prefix": "application/grpc"}}
 #: Without this timer, the server's error at the deadline could arrive first, and would count towards ejection.
 _UNTIL_DEADLINE = {"max_stream_duration": {"grpc_timeout_header_max": "0s"}}
@@ -133,15 +134,13 @@ def _of_match(compiled: Compiled, step: Step, legs: list[Leg], match: Json) -> l
     if not legs:
         return [refusal(match, 503, "route_without_service")]
     protocol = legs[0].outbound.chain["Protocol"]
-    timeouts = (holder.get("RequestTimeout") for holder in (to, *(leg.node["Resolver"] for leg in legs)))
-    timeout_ns = next(filter(None, timeouts), 0)
+    levels = route_defaults.Levels(to, [leg.node["Resolver"] for leg in legs], compiled.own.route_defaults)
+    retries = levels.retries()
     count = max(map(_default_retries, legs))
-    action = _clusters(compiled, legs) | some(
-        timeout=duration(timeout_ns),
-        idle_timeout="IdleTimeout" in to and duration(to["IdleTimeout"]),
-        **(_UNTIL_DEADLINE if protocol == "grpc" else {}),
+    action = _clusters(compiled, legs) | _timeouts(compiled, levels, is_grpc=protocol == "grpc")
+    action |= some(
         **(shapes.prefix_rewrite(step.match, to["PrefixRewrite"]) if "PrefixRewrite" in to else {}),
-        retry_policy=to.get("NumRetries") != 0 and _retries(to, count),
+        retry_policy=retries.get("NumRetries") != 0 and _retries(retries, count),
         hash_policy=next(filter(None, (hash_policies(leg.node) for leg in legs)), None),
     )
     if "hash_policy" in action and len(legs) > 1 and _tells_clients_apart(compiled, legs[0].outbound, action):
@@ -155,11 +154,24 @@ def _of_match(compiled: Compiled, step: Step, legs: list[Leg], match: Json) -> l
         return [refused]
     if protocol == "grpc":
         return [route]
-    calls = [shapes.narrowed(route | {"route": action | _UNTIL_DEADLINE}, _GRPC)] if protocol == "http2" else []
-    if any(field.name in to for field in RETRIES):
+    calls = []
+    if protocol == "http2":
+        call = action | _timeouts(compiled, levels, is_grpc=True)
+        calls.append(shapes.narrowed(route | {"route": call}, _GRPC))
+    if retries:
         return [*calls, route]
-    safe = action | {"retry_policy": _retries({"NumRetries": count, "RetryOn": ("reset",)}, count)}
-    return [*calls, shapes.narrowed(route | {"route": safe}, *_SAFE), route]
+    after_loss = _retries({"NumRetries": count, "RetryOn": ("reset",)}, count)
+    return [*calls, repeats.of_safe_methods(route, after_loss), route]
+
+
+def _timeouts(compiled: Compiled, levels: route_defaults.Levels, *, is_grpc: bool) -> Json:
+    """Return the timeouts of a route action. Envoy's own default of 15 s applies to a route that has none."""
+    timeout_ns = levels.request_timeout_ns(is_grpc=is_grpc)
+    idle_ns = levels.idle_timeout_ns()
+    if not idle_ns and compiled.own.is_edge and timeout_ns > defaults.GATEWAY_IDLE_S * SECOND:
+        idle_ns = timeout_ns
+    found = some(timeout=duration(timeout_ns), idle_timeout=idle_ns and duration(idle_ns))
+    return found | _UNTIL_DEADLINE if is_grpc else found
 
 
 def if_too_many_headers(compiled: Compiled, route: Json, service: str) -> Json:

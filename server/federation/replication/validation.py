@@ -16,7 +16,7 @@ import msgpack
 from rostra.acl import templates
 from rostra.acl.intention import precedence
 from rostra.acl.rules import read_rules
-from rostra.mesh.entries import INTENTIONS, decode, field_of_level_8, lines
+from rostra.mesh.entries import INTENTIONS, decode, field_of_level_8, field_of_level_12, lines
 from rostra.mesh.fields import Json
 from rostra.mesh.jwt_requirements import WORD_LEVEL, newer_field
 from rostra.runtime.parsing.hcl import parse_entries
@@ -118,8 +118,9 @@ def _row(name: str, key: Any, fields: Any, level: int, is_from_newer: bool) -> o
     if isinstance(row, PolicyRow):
         require(len(row.rules) <= rules_chars_max(level), "its rules are too long")
     if isinstance(row, ConfigEntryRow):
-        newer = field_of_level_8(row.entry) if level < 8 else ""
-        require(not newer, f"its field {newer} needs feature level 8")
+        for since, field_of in ((8, field_of_level_8), (12, field_of_level_12)):
+            newer = field_of(row.entry) if level < since else ""
+            require(not newer, f"its field {newer} needs feature level {since}")
     own_key, row = _checked(row, is_from_newer)
     if isinstance(row, ConfigEntryRow | IntentionRow) and level < WORD_LEVEL:
         rules = row.entry if isinstance(row, ConfigEntryRow) else {"Permissions": row.permissions, "JWT": row.jwt}

@@ -26,6 +26,7 @@ from rostra.mesh.entries import (
     EntryKey,
     checked,
     field_of_level_8,
+    field_of_level_12,
     key_of,
     kind_named,
     lines,
@@ -147,6 +148,7 @@ class ChangeEntries(Struct, frozen=True):
                 4: field_of_level_4(entry),
                 5: routing_field_of_level_5(entry),
                 8: field_of_level_8(entry),
+                12: field_of_level_12(entry),
             }
             for level, field in newer.items():
                 if field and leader.tables.level < level:

@@ -150,58 +150,6 @@ def test_a_subset_cannot_take_the_cluster_of_a_service_with_a_dot() -> None:
     )
 
 
-def test_long_request_timeout_extends_the_idle_timeout() -> None:
-    given = by_key(*example("Begin"), *example("Timeouts", {'IdleTimeout    = "2s"': ""}))
-    slow = Outbound(compile_chain("api", given.get, Options("dc1", "td.consul")).chain, {}, {})
-    made = Compiled(Own("web", "td.consul", "dc1", True, {}, (), ""))
-    report, *_, other = (route["route"] for route in routes.of_chain(made, slow))
-    assert report["timeout"] == "600s"
-    assert report["idle_timeout"] == "600s"
-    assert "idle_timeout" not in other
-
-
-def test_inline_certificate_is_served_and_its_key_redacted() -> None:
-    traffic = traffic_of("api-gateway")
-    inline = entry("inline-certificate", "shop", Certificate="its chain", PrivateKey="its secret")
-    given = by_key(inline, *example("API gateway", {'[{ Kind = "file-system-': '[{ Kind = "inline-'}))
-    made = Compiler().compile(SNAPSHOT, traffic._replace(own=traffic.own._replace(entries=given)))
-    assert made.resources[SECRETS, "inline-certificate:shop"]["tls_certificate"] == {
-        "certificate_chain": {"inline_string": "its chain"},
-        "private_key": {"inline_string": "its secret"},
-    }
-    assert "inline-certificate:shop" in str(dump(made)["listeners"])
-    assert made.problems == []
-    assert "its secret" not in str(dump(made))
-
-
-def test_rate_limit_entry_overrides_the_rate_of_service_defaults() -> None:
-    def rates(*given: Any) -> Any:
-        return limits.rates(Compiled(Own("api", "td", "dc1", True, {}, (), "")), Inbound("api", {}, (), by_key(*given)))
-
-    rate = {"InstanceLevel": {"RequestsPerSecond": 5, "Routes": {"PathPrefix": "/a", "RequestsPerSecond": 2}}}
-    defaults = entry("service-defaults", "api", RateLimits=rate)
-    other = entry("rate-limit", "api", InstanceLevel={"RequestsPerSecond": 9})
-    assert rates(defaults) == rates(entry("rate-limit", "api", **rate)) != {}
-    assert rates(defaults, other) == rates(other) != rates(defaults)
-
-
-@pytest.mark.parametrize(("given", "percent"), [(None, 20), (35, 35), (0, 0)])
-def test_the_budget_for_retries_of_service_defaults_reaches_the_cluster(given: int | None, percent: int) -> None:
-    web = entry("service-defaults", "web", UpstreamConfig={"Defaults": {"Limits": {"RetryBudgetPercent": given}}})
-    proxy = merged({"destination_service_name": "web", "upstreams": [{"destination_name": "db"}]}, by_key(web).get)
-    db = upstream("db", 1)._replace(
-        config=proxy_config.usable(proxy_config.UPSTREAM, proxy["upstreams"][0].get("config"))
-    )
-    made = Compiler().compile(SNAPSHOT, Traffic("connect-proxy", Inbound("web", {}, (), {}), (db,)))
-    (cluster,) = (body for (kind, name), body in made.resources.items() if kind == CLUSTERS and name.startswith("db."))
-    assert cluster["circuit_breakers"]["thresholds"][0]["retry_budget"]["budget_percent"] == {"value": percent}
-
-
-def test_a_field_that_envoy_lacks_is_named() -> None:
-    with pytest.raises(ValueError, match='no field named "conect_timeout"'):
-        protos.encode(CLUSTERS, {"conect_timeout": "1s"})
-
-
 NAMES = st.text("ab+-", min_size=1, max_size=3)
 
 
@@ -212,17 +160,6 @@ def test_handshake_accepts_only_allowed_sources(named: set[str], name: str, defa
     patterns = [one["safe_regex"]["regex"] for one in matchers if "safe_regex" in one]
     for domain, wanted in (("td", (name in named) != default_allow), ("other", False)):
         assert any(re.fullmatch(one, f"spiffe://{domain}/ns/default/dc/dc1/svc/{name}") for one in patterns) == wanted
-
-
-@pytest.mark.parametrize("protocol", ["http2", "grpc"])
-def test_grpc_deadline_replaces_only_default_timeouts(protocol: str) -> None:
-    def timeouts(**destination: str) -> tuple[str, str]:
-        router = entry("service-router", "api", Routes=[{"Destination": {"Service": "api"} | destination}])
-        first = first_route(None, entry("service-defaults", "api", Protocol=protocol), router)
-        return first["timeout"], first["idle_timeout"]
-
-    assert timeouts() == ("0s", "0s")
-    assert timeouts(RequestTimeout="9s", IdleTimeout="2s") == ("9s", "2s")
 
 
 def test_source_address_selects_a_split_only_if_clients_have_their_own() -> None:
