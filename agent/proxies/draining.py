@@ -28,6 +28,7 @@ from rostra.agent.registration.drains import Bind, Drain, ListenerPlan
 from rostra.agent.registration.proxy_choice import NOMAD_PREFIX, service_of, wants_supervision
 from rostra.agent.registration.registered import LocalService
 from rostra.connect_proxy.hot_restart import RETIRED_S_MAX
+from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import log as _log
 
@@ -62,6 +63,7 @@ class Drainer:
         """Advance the drains until cancelled."""
         unsubscribe = self._local.on_change(self._local_changed)
         self._drains.settled = self._settled
+        self._drains.merged_config = self._merged_config
         try:
             while True:
                 self._woken.clear()
@@ -69,11 +71,21 @@ class Drainer:
                 await wait_at_most(LOOK_S if self._applied else None, self._woken.wait())
         finally:
             self._drains.settled = None
+            self._drains.merged_config = None
             unsubscribe()
 
     def _local_changed(self) -> None:
         if self._local.last_change.proxies and (self._drains.proxies or self._applied):
             self._woken.set()
+
+    def _merged_config(self, proxy_id: str) -> Json:
+        """Return the `config` that a proxy's processes were last given, or {} if it has none."""
+        configs = self._envoys.configs
+        if gateway := configs.gateways.by_id.get(proxy_id):
+            return gateway.followed.config
+        feed = self._envoys.feed_of(proxy_id)
+        candidates = configs.followed(proxy_id), feed.proxies[proxy_id].followed if feed else None
+        return next((one.resolved.config for one in candidates if one and one.resolved.config), {})
 
     async def _settled(self, service_ids: set[str]) -> None:
         """Wait until these proxies accept no calls if they drain, and no draining proxy has their upstream ports."""

@@ -19,6 +19,7 @@ from rostra.agent.registration.proxy_choice import NOMAD_PREFIX, service_of
 from rostra.agent.registration.registered import LocalService
 from rostra.connect_proxy.hot_restart import RETIRED_S_MAX
 from rostra.mesh.fields import Json
+from rostra.mesh.proxy_config import PROXY, usable
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.observability import log as _log
 from rostra.server.state.engine.rows import ServiceRow
@@ -27,6 +28,8 @@ DRAINING_MAX = 64
 #: The limit on the remembered proxies whose drain has ended.
 ENDED_MAX = 256
 _KIND = "draining"
+#: The key of `proxy.config` that replaces the host's `proxy.drain_timeout`.
+_OWN_TIMEOUT = "drain_timeout_ms"
 
 #: A listener's host and port, or its socket path and 0.
 Bind = tuple[str, int]
@@ -55,6 +58,8 @@ class Drain:
     began_s: float
     ends_s: float
     plan: ListenerPlan
+    #: The proxy's own timeout, or None if it has that of the host.
+    own_timeout_s: float | None = None
     #: Its time is up, but it may still carry connections of a successor.
     lingers: bool = False
     #: Since when a successor gets the new connections of each upstream listener; infinite while that is arranged.
@@ -80,27 +85,35 @@ class Drains:
         self.reassigned = LimitedMap[str, None](DRAINING_MAX)
         #: Waits briefly until the listeners reflect the registration or deregistration of the given IDs.
         self.settled: Callable[[set[str]], Awaitable[None]] | None = None
+        #: Returns the `config` of a running proxy, merged with `proxy-defaults`.
+        self.merged_config: Callable[[str], Json] | None = None
 
-    async def load(self, timeout_s: float) -> None:
+    async def load(self, host_timeout_s: float) -> None:
         """Resume the stored drains. Call this before any service is registered."""
         for kept in sorted(await self._files.load(_KIND, self._parse), key=lambda kept: float(kept["ends_at"])):
             proxy, drain = self._parse(kept)
+            timeout_s = drain.own_timeout_s or host_timeout_s
             drain.ends_s = min(drain.ends_s, monotonic() + timeout_s)  # the clock may have been set back
             self.proxies[proxy.row.id] = proxy
             self.progress[proxy.row.id] = drain
         await self._files.set_aside(_KIND)
 
-    def begin(self, service: LocalService, timeout_s: float) -> None:
+    def begin(self, service: LocalService, host_timeout_s: float) -> None:
         """Start to drain a deregistered service if it is a proxy. Nomad drains and stops the proxies of its tasks."""
         row = service.row
-        if not timeout_s or row.kind not in PROXIES or row.id.startswith(NOMAD_PREFIX):
+        if row.kind not in PROXIES or row.id.startswith(NOMAD_PREFIX):
+            return
+        own_timeout_s = self._own_timeout_s(row)
+        timeout_s = host_timeout_s if own_timeout_s is None else own_timeout_s
+        if not timeout_s:
             return
         if len(self.proxies) >= DRAINING_MAX:
-            oldest = next(iter(self.proxies))
-            log.warn("drain ended early", proxy=oldest, reason=f"at most {DRAINING_MAX} proxies can drain at once")
-            self._remove(oldest)
+            soonest = min(self.progress, key=lambda proxy_id: self.progress[proxy_id].ends_s)
+            log.warn("drain ended early", proxy=soonest, reason=f"at most {DRAINING_MAX} proxies can drain at once")
+            self._remove(soonest)
         self.proxies[row.id] = service
-        self.progress[row.id] = Drain(monotonic(), monotonic() + timeout_s, ListenerPlan(is_draining=True))
+        plan = ListenerPlan(is_draining=True)
+        self.progress[row.id] = Drain(monotonic(), monotonic() + timeout_s, plan, own_timeout_s)
         self._store_soon(row.id)
         log.info("deregistered proxy is draining", proxy=row.id, seconds=timeout_s)
 
@@ -150,6 +163,14 @@ class Drains:
             self._has_changed.clear()
             await self.store()
 
+    def _own_timeout_s(self, row: ServiceRow) -> float | None:
+        """Return the timeout in a proxy's registration or in `proxy-defaults`. The first needs no server."""
+        merged = self.merged_config(row.id) if self.merged_config else {}
+        for config in ((row.proxy or {}).get("config"), merged):
+            if (timeout_ms := usable(PROXY, config).get(_OWN_TIMEOUT)) is not None:
+                return int(timeout_ms) / 1000
+        return None
+
     def _store_soon(self, proxy_id: str) -> None:
         self._unstored.add(proxy_id)
         self._has_changed.set()
@@ -169,6 +190,7 @@ class Drains:
             "sidecar_of": proxy.sidecar_of,
             "from_file": proxy.from_file,
             "ends_at": self._wall() + self.progress[proxy_id].ends_s - monotonic(),
+            "own_timeout_s": self.progress[proxy_id].own_timeout_s,
             "released": sorted(self.progress[proxy_id].plan.released),
         }
 
@@ -178,4 +200,5 @@ class Drains:
         proxy = LocalService(row, str(kept["token"]), str(kept["sidecar_of"]), int(kept["from_file"]))
         released = frozenset((str(host), int(port)) for host, port in kept["released"])
         plan = ListenerPlan(is_draining=True, refuses_inbound=True, released=released)
-        return proxy, Drain(monotonic(), monotonic() + kept["ends_at"] - self._wall(), plan)
+        own_timeout_s = float(kept.get("own_timeout_s") or 0) or None
+        return proxy, Drain(monotonic(), monotonic() + kept["ends_at"] - self._wall(), plan, own_timeout_s)

@@ -196,7 +196,7 @@ def _service_in(request: Request, agent: Agent) -> Json:
 async def deregister_service(request: Request, agent: Agent) -> Response:
     """Deregisters a service and its checks from this agent.
 
-    Beyond Consul: its proxy drains for `proxy.drain_timeout`. The response waits until that accepts no new connections.
+    Beyond Consul: its proxy [drains](proxies.md#deregistration), and the response waits until it accepts no new calls.
     """
     service_id = request.params["id"]
     if not service_id:

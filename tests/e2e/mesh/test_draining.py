@@ -194,6 +194,20 @@ def test_another_service_does_not_get_the_identity_with_the_port(agent: Agent, s
     assert served.json()["headers"]["x-forwarded-client-cert"][0].endswith("/svc/other")
 
 
+def test_service_drains_for_its_own_time_or_for_that_of_proxy_defaults(processes: Processes, stack) -> None:
+    agent = processes.dev("host", ONE_THREAD, '-hcl=proxy { drain_timeout = "0s" }')
+    write(agent, entry("proxy-defaults", "global", Config={"drain_timeout_ms": 3_600_000}))
+    patient = [Instance(with_db(agent, stack), stack, engine).register() for engine in ("builtin", "http")]
+    hasty = [Instance(agent, stack, engine, drain_timeout_ms=300).register() for engine in ("builtin", "http")]
+    connections = [api.inbound() for api in patient]
+    assert [who(ask(connection)) for connection in connections] == ["api", "api"]
+    responses = [stream(api.inbound()) for api in hasty]
+    for api in (*patient, *hasty):
+        api.deregister()
+    assert all(map(is_cut, responses))
+    assert [who(ask(connection)) for connection in connections] == ["api", "api"]
+
+
 @pytest.mark.long
 def test_connections_that_may_be_a_successors_outlast_the_timeout(processes: Processes, stack) -> None:
     agent = with_db(processes.dev("host", ONE_THREAD, '-hcl=proxy { drain_timeout = "1s" }'), stack)

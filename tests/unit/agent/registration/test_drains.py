@@ -2,18 +2,21 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from rostra.agent.registration.drains import DRAINING_MAX
 from rostra.agent.registration.local import LocalAgent
 
 
-async def started(**options) -> LocalAgent:
-    local = LocalAgent(node="n", drain_timeout_s=30, port_is_busy=lambda address, port: False, **options)
+async def started(host_s: float = 30, **options) -> LocalAgent:
+    local = LocalAgent(node="n", drain_timeout_s=host_s, port_is_busy=lambda address, port: False, **options)
     await local.start()
     return local
 
 
-async def come_and_go(local: LocalAgent, service_id: str) -> None:
-    await local.register_service({"ID": service_id, "Name": "web", "Connect": {"SidecarService": {}}}, token="secret")
+async def come_and_go(local: LocalAgent, service_id: str, **config) -> None:
+    connect = {"SidecarService": {"Proxy": {"Config": config}}}
+    await local.register_service({"ID": service_id, "Name": "web", "Connect": connect}, token="secret")
     await local.deregister_service(service_id)
 
 
@@ -37,3 +40,35 @@ async def test_stored_drain_keeps_its_token_and_is_not_prolonged_by_a_clock_step
     await local.stop()
     assert local.with_draining["web-sidecar-proxy"].token == "secret"
     assert local.drains.progress["web-sidecar-proxy"].ends_s <= time.monotonic() + 30
+
+
+@pytest.mark.parametrize(
+    ("host_s", "central", "own", "expected_s"),
+    [
+        (30, {}, {}, 30),
+        (30, {}, {"drain_timeout_ms": 600_000}, 600),
+        (0, {}, {"DrainTimeoutMs": "600000"}, 600),
+        (30, {}, {"drain_timeout_ms": 0}, 0),
+        (30, {"drain_timeout_ms": 90_000}, {}, 90),
+        (30, {"drain_timeout_ms": 0}, {}, 0),
+        (30, {"drain_timeout_ms": 90_000}, {"drain_timeout_ms": 0}, 0),
+        (30, {"drain_timeout_ms": "soon"}, {"drain_timeout_ms": -1}, 30),
+    ],
+)
+async def test_drain_time_is_that_of_the_registration_the_mesh_or_the_host(host_s, central, own, expected_s):
+    local = await started(host_s)
+    local.drains.merged_config = lambda proxy_id: central
+    await come_and_go(local, "web", **own)
+    await local.stop()
+    assert sum(round(drain.ends_s - drain.began_s) for drain in local.drains.progress.values()) == expected_s
+
+
+async def test_own_drain_time_outlasts_a_restart_and_quick_redeployments_of_others(tmp_path):
+    local = await started(data_dir=tmp_path)
+    await come_and_go(local, "notebook", drain_timeout_ms=3_600_000)
+    await local.stop()
+    local = await started(data_dir=tmp_path)
+    for number in range(DRAINING_MAX):
+        await come_and_go(local, f"web-{number}")
+    await local.stop()
+    assert local.drains.progress["notebook-sidecar-proxy"].ends_s > time.monotonic() + 1800
