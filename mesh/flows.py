@@ -44,8 +44,8 @@ class Flow(NamedTuple):
     """The key under which proxies count calls: source, destination, outcome and further dimensions.
 
     Flows are stored and transmitted as tuples, so add new fields at the end. `outcome` is "2xx" to "5xx" for an HTTP
-    response, "ok" for a TCP connection, "cancelled" for a gRPC call that its client has cancelled, or "failed" if there
-    was no response. `node` and `time_ms` (the start of the time slot) are set only in query results.
+    response, "ok" for a TCP connection, "cancelled" for a request that its client has given up, or "failed" if there
+    was no whole response. `node` and `time_ms` (the start of the time slot) are set only in query results.
     """
 
     reporter: str
@@ -62,6 +62,10 @@ class Flow(NamedTuple):
     route: str = ""
     node: str = ""
     time_ms: int = 0
+    #: The response began, but the application or a proxy ended it early. The outcome is then a failure.
+    is_cut: bool = False
+    #: More than one attempt may have reached an application. Only the source's proxy knows this.
+    is_repeated: bool = False
 
     @property
     def own(self) -> str:
@@ -88,7 +92,9 @@ class Flow(NamedTuple):
 
 
 #: The values of `?by=`, each with its field in `Flow` and its name in a response.
-DIMENSIONS = {name: (name, name.capitalize()) for name in Flow._fields[1:-1] if name != "outcome"}
+DIMENSIONS = {
+    name: (name, name.capitalize()) for name in Flow._fields[1 : Flow._fields.index("time_ms")] if name != "outcome"
+}
 DIMENSIONS |= {"class": ("outcome", "Class"), "tls": ("tls", "TLS"), "time": ("time_ms", "Time")}
 DIMENSIONS |= {"site": ("site", "Site")}
 
@@ -114,7 +120,8 @@ _BY_PATH = {"method", "route"}
 class FlowQuery(NamedTuple):
     """A query for flows. `service` matches either end. `is_live` asks for the latest single calls instead of sums.
 
-    `since_s` and `until_s` count back from now. Earlier releases ignore `until_s`.
+    `since_s` and `until_s` count back from now. Earlier releases ignore `until_s`. Only a query that `has_marks` gets
+    flows with `is_cut` and `is_repeated`, because a reader that lacks those fields would take two flows for one.
     """
 
     since_s: int = 300
@@ -125,6 +132,7 @@ class FlowQuery(NamedTuple):
     only_denied: bool = False
     is_live: bool = False
     until_s: int = 0
+    has_marks: bool = False
 
     @classmethod
     def read(cls, fields: Sequence[Any]) -> FlowQuery:
@@ -182,6 +190,8 @@ class FlowQuery(NamedTuple):
             flow.port * ("port" in by),
             flow.method * ("method" in by),
             flow.route * ("route" in by),
+            is_cut=flow.is_cut and self.has_marks,
+            is_repeated=flow.is_repeated and self.has_marks,
         )
 
 
@@ -260,7 +270,7 @@ class _Sum:
 
     def __init__(self) -> None:
         self.tally: Tally = []
-        self.failed = self.denied = self.denied_tries = 0
+        self.failed = self.denied = self.denied_tries = self.cut = self.repeated = 0
         self.flows: Tallies = {}
 
     def take(self, flow: Flow, tally: Tally) -> None:
@@ -269,8 +279,11 @@ class _Sum:
         if flow.decision == DENIED:
             self.denied += tally[COUNT]
             self.denied_tries += max(tally[TRIES], tally[COUNT])
-        elif flow.outcome in _FAILURES:
+            return
+        if flow.outcome in _FAILURES:
             self.failed += tally[COUNT]
+        self.cut += tally[COUNT] * flow.is_cut
+        self.repeated += tally[COUNT] * flow.is_repeated
 
     def take_ends(self, source: _Sum | None, destination: _Sum | None, *, is_matched: bool) -> None:
         """Add the counters that a source and its destination reported for the same calls, counting each call once.
@@ -300,6 +313,8 @@ class _Sum:
         self.failed += min(failed, own.tally[COUNT] - denied)
         self.denied += denied
         self.denied_tries += own.denied_tries
+        self.cut += own.cut
+        self.repeated += own.repeated
 
 
 def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[dict[str, object]]:
@@ -391,7 +406,7 @@ def _with_denials_matched(tallies: Tallies, *, keeps_handshakes: bool) -> Tallie
         if _pair_of(flow) in denied:
             of_pair.setdefault(_pair_of(flow), []).append(flow)
     for flows in of_pair.values():
-        sent = [flow for flow in flows if flow.reporter == SOURCE]
+        sent = [flow for flow in flows if flow.reporter == SOURCE and not flow.is_cut]
         allows_none = not any(flow.decision == ALLOWED for flow in flows)
         # By outcome, method and route. Refused connections have no method or route.
         denials: dict[tuple[str, ...] | None, list[Flow]] = {}
@@ -502,6 +517,8 @@ def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
         "Requests": requests,
         "Rate": requests / seconds,
         "Failed": row.failed,
+        "Cut": row.cut,
+        "Repeated": row.repeated,
         "Denied": row.denied,
         "Success": 1 - row.failed / allowed if allowed else None,
         "Tries": tries,

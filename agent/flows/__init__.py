@@ -4,7 +4,8 @@ A flow is a group of calls with the same source, destination and outcome. See
 docs/internals/adr/0026-each-host-stores-its-flow-log.md.
 
     pipes.py          reads Envoy's access log from a FIFO; `lines.py` parses each line into a flow
-    outcomes.py       names Envoy's refusals, and tells a cancelled gRPC call from a failed one
+    outcomes.py       names Envoy's refusals, and tells cancelled, cut and failed requests apart
+    repeats.py        finds the requests that may have run more than once
     flow_log.py       counts the current minute, enforces limits, and answers queries
     pair_metrics.py   keeps the metrics of each pair of services until the pair is gone
     files.py          stores past minutes

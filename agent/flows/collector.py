@@ -27,6 +27,7 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.flows.flow_log import Answer, FlowLog
 from rostra.agent.flows.lines import Lines, Served
 from rostra.agent.flows.pipes import Pipes
+from rostra.agent.flows.repeats import Attempts
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds.authorization.jwt_reasons import FAILURE_PREFIX, OF_OTHER_KEYS
 from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, SOURCE, Counts, Flow, FlowQuery
@@ -72,7 +73,8 @@ class FlowCollector:
         self._directory = directory
         self._is_on = bytes_max > 0
         self._flow_log = FlowLog(directory, bytes_max, self._warn, TrustedClock())
-        self._lines = Lines({})
+        self._attempts = Attempts()
+        self._lines = Lines({}, self._attempts)
         self._thread = ThreadPoolExecutor(1, "ledger")
         self._tasks = Tasks("agent.flows")
         self._pipes = Pipes(self._heard)
@@ -218,7 +220,7 @@ class FlowCollector:
         def work() -> None:
             for service, is_present in presence.items():
                 self._flow_log.pairs.set_present(service, is_present)
-            lines = self._lines = self._lines if services == self._lines.services else Lines(services)
+            lines = self._lines = self._lines if services == self._lines.services else Lines(services, self._attempts)
             limited.update(flow for flow, _ in calls if flow.rule in BY_RULE)
             self._flow_log.take(calls, time.time())
             self._flow_log.take(noted(lines.calls(bytes(text))), time.time())

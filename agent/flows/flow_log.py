@@ -127,7 +127,7 @@ class FlowLog:
         def take(begin_s: int, rows: Iterable[Any]) -> None:
             for fields, tally in rows:
                 if flow := reduced(fields):
-                    flow = Flow(*flow[:-1], begin_s * 1000) if by_time else flow
+                    flow = flow._replace(time_ms=begin_s * 1000) if by_time else flow
                     found[flow] = joined(tally, found.get(flow))
 
         begins = range(question.begins(now_s), question.last_slot(now_s) + 1, span_s)

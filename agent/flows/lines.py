@@ -17,6 +17,7 @@ from urllib.parse import unquote
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse, trust_domain_of
 from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule, qualified, split_source
 from rostra.agent.flows import outcomes
+from rostra.agent.flows.repeats import Attempts
 from rostra.agent.xds.authorization import jwt_reasons
 from rostra.mesh import proxy_limits
 from rostra.mesh.flows import (
@@ -78,11 +79,12 @@ class Lines:
     """A caching parser for Envoy's access log.
 
     `services` is keyed by lower-case service name. The cached results depend on `services`, so create a new parser
-    whenever that mapping changes.
+    whenever that mapping changes, and pass it the `attempts` of the previous one.
     """
 
-    def __init__(self, services: Mapping[str, Served]) -> None:
+    def __init__(self, services: Mapping[str, Served], attempts: Attempts | None = None) -> None:
         self.services = services
+        self._attempts = attempts or Attempts()
         self.unreadable = 0
         #: The services whose proxy has refused a request at a limit before routing it. Such a request has no flow.
         self.unrouted = set[tuple[str, proxy_limits.Limit]]()
@@ -94,6 +96,9 @@ class Lines:
         for line in lines.split(b"\n")[:-1]:
             try:
                 record = _record(line)
+                if "attempt_of" in record:
+                    self._attempts.add(record)
+                    continue
                 if "line" not in record:
                     yield from self._handshake(record)
                     continue
@@ -105,18 +110,38 @@ class Lines:
                 flow = self._of_line(head, _VALUE.sub(b"/0", path) if len(path) < CHARS_MAX else b"", peer)
                 if record.get("why", "via_upstream") != "via_upstream":
                     flow = self._with_refusal(flow, head, path, record)
-                if flow and flow.outcome in ("5xx", "failed") and _is_cancelled(flow, head, record, int(received)):
-                    flow = flow._replace(outcome=CANCELLED)
                 counts = 1, int(tries) or 1, int(sent), int(received), int(took) if took != b"-" else 0
+                is_open = when.endswith(b"Periodic")
+                if flow and "why" in record and not is_open:
+                    flow = self._as_ended(flow, head, record, counts, is_whole=took != b"-")
             except ValueError:
                 self.unreadable += 1
                 continue
             if flow and min(counts) >= 0:
                 if (why := record.get("why")) and why != "via_upstream":
                     flow = self._with_limit(flow, str(why))
-                yield flow, (0, 0, 0, 0, 0) if when.endswith(b"Periodic") else counts
+                yield flow, (0, 0, 0, 0, 0) if is_open else counts
             elif limit := _LIMITS.get(str(record.get("why"))):
                 self.unrouted.add((unquote(rest.split(b"\t")[1][:_NAMES_BYTES_MAX]), limit))
+
+    def _as_ended(self, flow: Flow, head: bytes, record: Mapping[str, object], counts: Counts, is_whole: bool) -> Flow:
+        """Return a request's flow, marked as repeated, cancelled or cut. Raises ValueError.
+
+        `is_whole` says whether Envoy has sent the end of the response.
+        """
+        _, tries, _, response_bytes, _ = counts
+        if self._attempts.is_repeated(record, tries):
+            flow = flow._replace(is_repeated=True)
+        has_failed = flow.outcome in ("5xx", "failed")
+        if flow.protocol != "http" or (is_whole and not has_failed):
+            return flow
+        http, _, grpc = head.split(b"\t")[4].partition(b" ")
+        grpc_status = int(grpc) if grpc.isdigit() else None
+        if has_failed and outcomes.is_cancelled(record, record["why"], int(http), grpc_status, response_bytes > 0):
+            return flow._replace(outcome=CANCELLED)
+        if not is_whole and flow.decision != DENIED and outcomes.is_cut(str(record["why"]), int(http)):
+            return flow._replace(outcome=flow.outcome if has_failed else "failed", is_cut=True)
+        return flow
 
     def _with_refusal(self, flow: Flow | None, head: bytes, path: bytes, record: Mapping[str, object]) -> Flow | None:
         """Return a request's flow, as denied and with the cause if Envoy has refused it. Raises ValueError."""
@@ -179,6 +204,8 @@ class Lines:
             return Flow(SOURCE, service, UNKNOWN, "http", _class_of(status))
         if kind == "proxy-header":
             return Flow(SOURCE, service, UNKNOWN).refused(outcomes.PROXY_HEADER)
+        if kind == "client-network":
+            return Flow(SOURCE, service, UNKNOWN).refused(outcomes.CLIENT_NETWORK)
         if kind in ("call", "dial"):
             meant, slash, subset = map(unquote, detail.partition("/"))
             if peer and self._origins:
@@ -237,15 +264,6 @@ def _record(line: bytes) -> Mapping[str, object]:
         return json.loads(text) if text.startswith("{") else {"line": text}
     except RecursionError:
         raise ValueError("nested too deeply") from None
-
-
-def _is_cancelled(flow: Flow, head: bytes, record: Mapping[str, object], response_bytes: int) -> bool:
-    """Return whether a line is of a gRPC call that its client has cancelled. Raises ValueError."""
-    if flow.protocol != "http" or "why" not in record:
-        return False
-    http, _, grpc = head.split(b"\t")[4].partition(b" ")
-    grpc_status = int(grpc) if grpc.isdigit() else None
-    return outcomes.is_cancelled(record, record["why"], int(http), grpc_status, response_bytes > 0)
 
 
 def _service_of(uri: str) -> str:

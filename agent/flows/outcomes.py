@@ -1,7 +1,9 @@
 """Interpret how a request has ended in Envoy, for flows, access logs and spans.
 
-This names the refusals that have another cause than an intention, and tells a gRPC call that its client has cancelled
-from one that has failed. Envoy logs no status for either, or infers UNKNOWN from the HTTP status 200. A client also
+This names the refusals that have another cause than an intention, finds the responses that were cut, and tells a
+request that its client has cancelled from one that has failed.
+
+Envoy logs no status for a cancelled gRPC call, or infers UNKNOWN from the HTTP status 200. A gRPC client also
 resets a call at its deadline. Before any response, that is how a server that hangs shows, so such a call remains a
 failure. The source's Envoy and the server end the call at the same deadline, and either may be faster than the client.
 """
@@ -15,6 +17,7 @@ from rostra.agent.xds.authorization import jwt_reasons
 from rostra.mesh.fields import Json
 
 AUTHORIZER = "authorization service"
+CLIENT_NETWORK = "client network"
 PROXY_HEADER = "PROXY header from an unlisted address"
 #: By Envoy's response code details, or by the name of a route with a direct response.
 _CAUSES = {
@@ -24,6 +27,7 @@ _CAUSES = {
     "local_rate_limited": "rate limit",
     "lower_case_method": "lower-case method",
     "path_normalization_failed": "ambiguous path",
+    "request_payload_too_large": "request too large",
     "route_not_found": "no route",
 }
 #: The gRPC status of a cancelled call.
@@ -32,6 +36,15 @@ _UNKNOWN = 2
 _DEADLINE_EXCEEDED = 4
 #: Envoy's response code details if the client has reset the stream, or has closed its connection.
 _ENDED_BY_CLIENT = ("http2.remote_reset", "downstream_remote_disconnect")
+#: The beginnings of the details with which the application or a proxy ends a response that has begun.
+_CUTS = (
+    "upstream_",
+    "response_timeout",
+    "stream_idle_timeout",
+    "max_duration_timeout",
+    "overload",
+    "downstream_local_disconnect",
+)
 _TIMEOUT = re.compile("([0-9]{1,8})([HMSmun])")
 _UNIT_MS = {"H": 3_600_000, "M": 60_000, "S": 1000, "m": 1, "u": 1e-3, "n": 1e-6}
 #: The client's timer starts before the request reaches Envoy.
@@ -45,6 +58,8 @@ def cause_of(record: Mapping[str, object], outcome: str) -> str:
     why = str(record.get("why"))
     if outcome == "5xx":
         return ""
+    if why.startswith("rbac_access_denied_matched_policy[client_network"):
+        return CLIENT_NETWORK
     if why.startswith(("rbac_access_denied", "jwt_authn_access_denied")):
         reason = str(record.get("jwt") or jwt_reasons.NONE)
         return "JWT rule" if reason == jwt_reasons.NONE else reason[:256]
@@ -66,10 +81,10 @@ def denied_by(record: Json, service: str) -> str | None:
 def is_cancelled(
     record: Mapping[str, object], why: object, http_status: int, grpc_status: int | None, has_body: bool
 ) -> bool:
-    """Return whether the client has cancelled a gRPC call. `why` is Envoy's response code details.
+    """Return whether the client has cancelled a request or a gRPC call. `why` is Envoy's response code details.
 
     `has_body` says whether the client was sent a message.
-    A `record` from a gRPC listener has the keys of `DEADLINE` in `agent/xds/observability/flows.py`.
+    A `record` from an HTTP/2 listener has the keys of `DEADLINE` in `agent/xds/observability/flows.py`.
     """
     if why not in _ENDED_BY_CLIENT:
         has_response = has_body or (why == "max_duration_timeout" and grpc_status == _UNKNOWN)
@@ -77,7 +92,12 @@ def is_cancelled(
         return has_response and is_cut_short and _has_waited(record, _EXPIRED_SHARE)
     if http_status:
         return http_status == 200 and grpc_status == _UNKNOWN
-    return isinstance(record.get("waited_ms"), int) and not _has_waited(record, _DEADLINE_SHARE)
+    return not _has_waited(record, _DEADLINE_SHARE)
+
+
+def is_cut(why: str, http_status: int) -> bool:
+    """Return whether an unfinished response was ended by anything but its client. A WebSocket has no such end."""
+    return http_status >= 200 and why.startswith(_CUTS)
 
 
 def _has_waited(record: Mapping[str, object], share: float) -> bool:

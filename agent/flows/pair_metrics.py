@@ -8,7 +8,7 @@ its bytes and latencies are their sums, and must not decrease.
 from __future__ import annotations
 
 import time
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 
 from msgspec import Struct, field
@@ -44,6 +44,7 @@ class PairMetrics:
         self._on_removed = on_removed
         self._clock = clock
         self._series: dict[Pair, Tallies] = {}
+        self._marked: dict[Pair, Counter[str]] = {}  # by metric; only for pairs that speak HTTP
         self._size = 0
         self._by_service: dict[str, set[Pair]] = {}
         self._departed_at: OrderedDict[str, float] = OrderedDict()
@@ -80,6 +81,11 @@ class PairMetrics:
                 self._by_service.setdefault(service.lower(), set()).add(pair)
         series = self._series.setdefault(pair, {})
         series[key] = joined(tally, series.get(key))
+        if flow.protocol == "http":
+            marked = self._marked.setdefault(pair, Counter())
+            marked["mesh.responses_cut_total"] += tally[flows.COUNT] * flow.is_cut
+            if flow.reporter == SOURCE:
+                marked["mesh.requests_repeated_total"] += tally[flows.COUNT] * flow.is_repeated
         self._touch(pair)
 
     def expire(self) -> None:
@@ -102,6 +108,8 @@ class PairMetrics:
                 result = {"protocol": key.protocol, "class": key.outcome, "decision": key.decision}
                 found.count("mesh.requests_total", tally[flows.COUNT], labels | result)
                 total = joined(tally, total)
+            for name, count in self._marked.get(pair, {}).items():
+                found.count(name, count, labels)
             found.count("mesh.bytes_total", total[flows.SENT], labels | {"direction": "sent"})
             found.count("mesh.bytes_total", total[flows.RECEIVED], labels | {"direction": "received"})
             times = found.histogram("mesh.request_seconds", labels)
@@ -140,6 +148,7 @@ class PairMetrics:
     def _remove(self, queue: _Queue, pair: Pair) -> None:
         del queue.used_at[pair]
         self._size -= len(self._series.pop(pair))
+        self._marked.pop(pair, None)
         for service in {pair[1].lower(), pair[2].lower()}:
             self._by_service[service].remove(pair)
             if not self._by_service[service]:
@@ -150,4 +159,4 @@ class PairMetrics:
 def without_peer(flow: Flow) -> Flow:
     """Return the flow that counts a call beyond a limit: it names only the reporting service."""
     ends = (flow.source, OTHERS) if flow.reporter == SOURCE else (OTHERS, flow.destination)
-    return Flow(flow.reporter, *ends, *flow[3:6], tls=flow.tls)
+    return Flow(flow.reporter, *ends, *flow[3:6], tls=flow.tls, is_cut=flow.is_cut, is_repeated=flow.is_repeated)

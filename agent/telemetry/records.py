@@ -78,7 +78,7 @@ def of_envoy(told: Json, traffic: Traffic) -> Json:
         error = error or f"gRPC {grpc}" * (grpc in GRPC_FAILURES)
         if outcomes.is_cancelled(told, told["response_code_details"], status, grpc, bool(told["bytes_sent"])):
             error = ""
-            grpc = outcomes.CANCELLED_STATUS
+            grpc = outcomes.CANCELLED_STATUS if grpc is not None or "waited_ms" in told else None
             is_slow = 0 < traffic.telemetry.tracing.get("Slow", 0) <= (told["duration"] or 0) * MILLISECOND
             if told["for"] == "span" and flag != "1" and not is_slow:  # Envoy has kept it only as a failure
                 told["for"] = ""

@@ -70,7 +70,7 @@ async def read(request: Request, agent: Agent) -> Response:
     by = tuple(dict.fromkeys(query.get("by", "source,destination").split(",")))
     names = (query.get(name) for name in ("source", "destination", "service"))
     since_s, until_s = _range_s(request)
-    question = FlowQuery.read((since_s, by, *names, query.flag("denied"), query.flag("live"), until_s))
+    question = FlowQuery.read((since_s, by, *names, query.flag("denied"), query.flag("live"), until_s, True))
     # Fetch all flows: deduplicating a denied request needs the source's flow, which records no decision.
     asked = question if question.is_live else question._replace(only_denied=False)
     # The site is part of the names, and older hosts do not know it as a dimension.

@@ -30,15 +30,19 @@ export const security = (flow) => (flow.Secured ? "mTLS" : "plaintext");
 export const edgeAddress = ({ Source, Destination }, since) =>
   to("topology", { service: Destination, source: Source, destination: Destination, since });
 
+const badCount = (count) => (count ? html`<b class="bad">${number(count)}</b>` : text(""));
 export const ENDS = [["Source", "Source", serviceLink], ["Destination", "Destination", serviceLink]];
 export const SIGNALS = [
   ["Rate", "Rate", rate],
   ["Errors", errorShare, errors],
   ["p50", "P50Ms", latency],
   ["p99", "P99Ms", latency],
-  ["Denied", "Denied", (count) => (count ? html`<b class="bad">${number(count)}</b>` : text(""))],
+  ["Denied", "Denied", badCount],
   ["Security", security, badge],
 ];
+
+/** Responses that ended early, and requests that may have run more than once. */
+export const MARKS = [["Cut", "Cut", badCount], ["Repeated", "Repeated", badCount]];
 
 /** Warnings about what a response of the flow log lacks. */
 export function Gaps({ of }) {

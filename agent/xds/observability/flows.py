@@ -3,8 +3,9 @@
 A line is a JSON object with the keys `peer` and `line`. `peer` has the URIs of the other end's certificate, which a
 linked site chooses and which Envoy escapes only in JSON. `line` has these tab-separated fields, with `peer` left empty.
 A client controls only the last two. A request also has the key `why`, with the origin of its response.
-A listener that can refuse it adds `route_name` and `jwt`, and a gRPC listener adds the keys of `DEADLINE`.
-`agent/flows/outcomes.py` reads those.
+A listener that can refuse it adds `route_name` and `jwt`, and an HTTP/2 listener adds the keys of `DEADLINE`.
+`agent/flows/outcomes.py` reads those. An outbound request has the key `id`, which the lines of its failed attempts
+have as `attempt_of` (`agent/flows/repeats.py`).
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 
@@ -21,12 +22,20 @@ from rostra.acl.intention import qualified
 from rostra.agent.xds import proxy_protocol
 from rostra.agent.xds.authorization import jwt_reasons, jwt_rules
 from rostra.agent.xds.authorization.rules import FILTER, RULE
-from rostra.agent.xds.shapes import Own, holds, some, typed
+from rostra.agent.xds.shapes import UNSENT, Own, holds, some, status_is, typed
 from rostra.mesh.fields import Json
 from rostra.mesh.paths import CHARS_MAX
 
 DEADLINE = {"grpc_timeout": "%REQ(GRPC-TIMEOUT):16%", "waited_ms": "%DURATION%"}
 _SIZES = "%BYTES_RECEIVED%\t%BYTES_SENT%"
+_REQUEST_ID = "%CONNECTION_ID% %REQ(X-REQUEST-ID):36%"
+_OF_ATTEMPT = {
+    "attempt_of": _REQUEST_ID,
+    "flags": "%RESPONSE_FLAGS%",
+    "failure": "%UPSTREAM_TRANSPORT_FAILURE_REASON%",
+    "header_bytes": "%UPSTREAM_HEADER_BYTES_SENT%",
+    "unsent": f"%RESP({UNSENT}):8%",
+}
 _FROM = "\t%DOWNSTREAM_LOCAL_PORT%"
 _TO = "\t0"
 _CALLER = "%DOWNSTREAM_PEER_URI_SAN%"
@@ -54,7 +63,7 @@ def of_requests(
     """Return an HTTP connection manager's access log settings, with which the agent counts requests.
 
     `into` is the name of the local service for an inbound listener, and "" for an outbound listener. `is_edge` is
-    true for the listener of an ingress or API gateway.
+    true for the listener of an ingress or API gateway. An outbound listener also gets settings for its `router`.
     """
     took = "%COMMON_DURATION(DS_RX_BEG:DS_TX_END:us)%"
     status = "%RESPONSE_CODE%" + " %GRPC_STATUS_NUMBER%" * (protocol == "grpc")
@@ -65,11 +74,16 @@ def of_requests(
     request = "%REQ(:METHOD):16%", f"%PATH(NQ:PATH):{CHARS_MAX}%"
     peer = _CALLER if into else _CALLEE
     causes = {"why": "%RESPONSE_CODE_DETAILS%"}
-    if protocol == "grpc":
+    if protocol != "http":
         causes |= DEADLINE
+    if not into:
+        causes["id"] = _REQUEST_ID
     if into or is_edge:
         causes |= {"route_name": "%ROUTE_NAME%", "jwt": jwt_reasons.OPERATOR}
     settings = _log(own, peer, took, tries, _SIZES, *about, *request, **causes) | _lives(own)
+    if not into and (attempts := _logger(own, _OF_ATTEMPT).get("access_log")):
+        may_be_undelivered = {"or_filter": {"filters": [{"response_flag_filter": {}}, status_is(503)]}}
+        settings["router"] = {"upstream_log": [attempts[0] | {"filter": may_be_undelivered}]}
     if has_jwt_filter and own.setting.unknown_keys_log:
         settings.setdefault("access_log", []).append(_of_unknown_keys(own))
     return settings
@@ -110,6 +124,11 @@ def of_proxy_headers(own: Own) -> Json:
     for logger in settings.get("access_log", ()):
         logger["filter"] = holds(proxy_protocol.IS_REFUSED)
     return settings
+
+
+def of_refused_clients(own: Own) -> Json:
+    """Return the access log settings for the `tcp_proxy` that closes the connections which `ClientNetworks` refuses."""
+    return _log(own, "-", "0\t1\t0\t0", "client-network", _name(own.service), _TO, "-", "-", "", "")
 
 
 def _of_unknown_keys(own: Own) -> Json:

@@ -57,6 +57,8 @@ _COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
     "ACTUAL_RPS": ("ActualRate", _rate),
     **{f"P{p}": (f"P{p}Ms", _ms) for p in (50, 95, 99)},
     "SECURED": ("Secured", lambda is_so: "mTLS" if is_so else "NO"),
+    "CUT": ("Cut", str),
+    "REPEATED": ("Repeated", str),
     "DENIED_BY": ("DeniedBy", ", ".join),
     "LAST": ("Last", lambda at: f"{at[:19]}Z"),
 }
@@ -65,18 +67,22 @@ _TABLES = {
     "stat": (
         "Show the success rate, request rate and latency of each service",
         "destination",
-        "PROTOCOL SUCCESS RPS P50 P95 P99 DENIED",
+        "PROTOCOL SUCCESS RPS P50 P95 P99 DENIED CUT REPEATED",
     ),
-    "top": ("Show the most frequent calls", "source,destination,method,route", "REQUESTS SUCCESS P50 P99 LAST"),
+    "top": (
+        "Show the most frequent calls",
+        "source,destination,method,route",
+        "REQUESTS SUCCESS P50 P99 LAST CUT REPEATED",
+    ),
     "edges": (
         "Show which services call each other, and which calls are denied",
         "source,destination",
-        "SECURED SUCCESS RPS P99 DENIED DENIED_BY",
+        "SECURED SUCCESS RPS P99 DENIED DENIED_BY CUT REPEATED",
     ),
     "routes": (
         "Show the traffic of each route, with and without retries",
         "destination,method,route",
-        "EFFECTIVE_SUCCESS EFFECTIVE_RPS ACTUAL_SUCCESS ACTUAL_RPS P50 P95 P99 DENIED",
+        "EFFECTIVE_SUCCESS EFFECTIVE_RPS ACTUAL_SUCCESS ACTUAL_RPS P50 P95 P99 DENIED CUT REPEATED",
     ),
 }
 
@@ -124,6 +130,7 @@ def _tap(call: Call) -> None:
             how = f"{row['Decision']} by {row['Rule']}" if row["Decision"] else f"tries={row['Tries']}"
             if row.get("LimitedBy"):
                 how = f"stopped by the limit {', '.join(row['LimitedBy'])}"
+            how += "".join(f" {mark.lower()}={row[mark]}" for mark in ("Cut", "Repeated") if row.get(mark))
             ends = f"{row['Source']} -> {'.'.join(filter(None, (row['Subset'], row['Destination'])))}"
             line = f"{row['Time'][11:19]} {row['Node']} {'in ' if row['Decision'] else 'out'} {ends} {what}"
             say(as_json(row, ensure_ascii=True) if call["format"] == "json" else f"{line} x{row['Requests']} {how}")
@@ -163,7 +170,7 @@ def _gaps(answer: Json, *, with_clocks: bool = True) -> Iterator[str]:
 def _table(headings: list[str], rows: list[Json]) -> str:
     def cell(row: Json, heading: str) -> str:
         field, shown = _COLUMNS.get(heading, (heading if heading in row else heading.capitalize(), str))
-        return shown(row[field]) or "-"
+        return (field in row and shown(row[field])) or "-"  # an older agent lacks some fields
 
     return columns([headings, *([cell(row, heading) for heading in headings] for row in rows)])
 
@@ -196,9 +203,13 @@ def _explained(row: Json, by: str, answer: Json) -> Iterator[str]:
     yield " ".join(f"{word}={value}" for word, value in zip(by.split(","), row.values()))
     yield f"  counted  {n} {calls} by proxies of the {end}, from {row['First'][:19]}Z to {row['Last'][:19]}Z"
     yield f"  rate     {_rate(row['Rate'])} per second, over {answer['Seconds']} s and {answer['Hosts']} host(s)"
-    failures = "got a 5xx or no response" if is_http else "reached no application"
+    failures = "got a 5xx or no whole response" if is_http else "reached no application"
     yield f"  success  {_percent(row['Success'])}: {row['Failed']} of {n - row['Denied']} allowed {calls} {failures}"
     yield f"  actual   {_percent(row['ActualSuccess'])} of the allowed tries; {row['Tries'] - n} retries in all"
+    if row.get("Cut"):
+        yield f"  cut      {row['Cut']} of the failures are responses that the application or a proxy ended early"
+    if row.get("Repeated"):
+        yield f"  repeated {row['Repeated']} requests may have run more than once; see `rostra mesh routes`"
     until = "until the end of the response" if is_http else "until bytes can flow"
     yield f"  latency  p50 {_ms(row['P50Ms'])}, p99 {_ms(row['P99Ms'])} {until}, from buckets that double in width"
     if row["DeniedBy"]:
@@ -302,7 +313,8 @@ _OF_TABLES = (
 _WIDE = Flag("wide", "Also show the SPIFFE identities of both ends. Ignored with -explain or -format=json.", "switch")
 _EXAMPLES = {"stat": "-since 1h", "top": "api", "edges": "-denied", "routes": "api", "tap": "-dst api -follow"}
 _EITHER = """SERVICE matches the source or the destination. For TCP, each connection counts as a request.
-Denied requests are counted apart from errors, and do not lower the success rate."""
+Denied requests are counted apart from errors, and do not lower the success rate.
+CUT counts responses that ended early, and REPEATED counts requests that may have run more than once."""
 _TAP_LIMIT = "Each agent keeps only its latest calls, until it restarts. `rostra mesh edges` counts older ones too."
 
 OF_MESH = {

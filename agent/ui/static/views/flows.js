@@ -5,7 +5,7 @@ import { cli } from "../api.js";
 import { CopyAsCli, Field, Heading, Switch, badge, html, link, nodeLink, time } from "../parts.js";
 import { TimeRange } from "../range.js";
 import { Table } from "../table.js";
-import { ENDS, Gaps, SIGNALS, edgeAddress, useFlows } from "../traffic.js";
+import { ENDS, Gaps, MARKS, SIGNALS, edgeAddress, useFlows } from "../traffic.js";
 
 /** What tells the rows of one pair apart. Each title is also a word of `?by`. */
 const DETAILS = new Map([
@@ -39,6 +39,6 @@ export default function Flows({ query: { since = "5m", until, by = "pairs", sour
     </div>
     <${Gaps} of=${flows.data} />
     <${Table} title="Flows" of=${flows} rows=${flows.rows} empty="No matching traffic in this time range."
-      columns=${[...keys, ["Requests"], ...SIGNALS, ["Last seen", "Last", time]]}
+      columns=${[...keys, ["Requests"], ...SIGNALS, ...MARKS, ["Last seen", "Last", time]]}
       actions=${(flow) => link(edgeAddress(flow, since), "Why?")} />`;
 }

@@ -122,7 +122,8 @@ function Service({ name, tab = "instances" }) {
         note="of ${counted(instances.data?.length ?? 0, "instance")}" />
       <${Tile} label="Rate" value=${flow ? rate(flow.Rate) : "–"}
         note=${flow ? counted(flow.Requests, unit) : isComplete(flows) && idleNote(kind)} />
-      <${Tile} label="Errors" value=${percent(errorShare(flow))} note=${flow && `${number(flow.Failed)} failed`} />
+      <${Tile} label="Errors" value=${percent(errorShare(flow))}
+        note=${flow && `${number(flow.Failed)} failed${flow.Cut ? `, ${number(flow.Cut)} of them cut` : ""}`} />
       <${Tile} label="Denied" value=${flow?.Denied ?? "–"} note=${flow && "by proxies"} />
       <${Tile} label="p99 latency" value=${latency(flow?.P99Ms)} note=${flow && `p50 ${latency(flow.P50Ms)}`} />
     </div>

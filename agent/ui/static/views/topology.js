@@ -152,6 +152,8 @@ const flowMetrics = (flow) => ({
   Bytes: `${bytes(flow.BytesSent)} sent, ${bytes(flow.BytesReceived)} received`,
   Security: badge(security(flow)),
   "Denied by": flow.DeniedBy.length > 0 && tags(flow.DeniedBy),
+  "Cut responses": flow.Cut > 0 && number(flow.Cut),
+  "Repeated requests": flow.Repeated > 0 && number(flow.Repeated),
   "Limited by": flow.LimitedBy?.length > 0 && tags(flow.LimitedBy),
   "Last seen": time(flow.Last),
 });

@@ -9,7 +9,7 @@ import pytest
 from rostra.acl.intention import HERE, Origin
 from rostra.agent.flows.flow_log import FlowLog
 from rostra.agent.flows.lines import Lines, Served
-from rostra.mesh.flows import FlowQuery, Tallies, count, flow_stats
+from rostra.mesh.flows import COUNT, Flow, FlowQuery, Tallies, count, flow_stats
 
 URI = "spiffe://11111111-2222-3333-4444-555555555555.consul/ns/default/dc/dc1/svc/"
 
@@ -113,7 +113,66 @@ def test_grpc_stream_that_reaches_its_deadline_fails_only_without_a_response(
     assert flow.outcome == outcome
 
 
-def test_http_request_whose_client_gives_up_is_a_failure() -> None:
-    line = f"End\t-\t1\t0\t0\tcall\tweb\t{URI}api\t0\t0\tapi/\tGET\t/"
-    ((flow, _),) = Lines({}).calls(json.dumps({"line": line, "why": "downstream_remote_disconnect"}).encode() + b"\n")
-    assert flow.outcome == "failed"
+def request(status: int = 200, why: str = "via_upstream", took: str = "9", tries: int = 1, when: str = "End") -> dict:
+    line = f"{when}\t{took}\t{tries}\t0\t0\tcall\tweb\t{URI}api\t0\t{status}\tapi/\tGET\t/"
+    return {"line": line, "why": why, "id": "7 a"}
+
+
+def flows_in(*records: dict) -> list[Flow]:
+    return [flow for flow, _ in Lines({}).calls("".join(json.dumps(one) + "\n" for one in records).encode())]
+
+
+@pytest.mark.parametrize(
+    ("status", "why", "took", "outcome", "is_cut"),
+    [
+        (0, "downstream_remote_disconnect", "-", "cancelled", False),
+        (0, "http2.remote_reset", "-", "cancelled", False),
+        (200, "downstream_remote_disconnect", "-", "2xx", False),
+        (500, "downstream_remote_disconnect", "-", "5xx", False),
+        (200, "upstream_reset_after_response_started{connection_termination}", "-", "failed", True),
+        (500, "upstream_reset_after_response_started{remote_reset}", "-", "5xx", True),
+        (200, "response_timeout", "-", "failed", True),
+        (200, "stream_idle_timeout", "-", "failed", True),
+        (504, "response_timeout", "9", "5xx", False),
+        (413, "upstream_reset_after_response_started{connection_termination}", "9", "4xx", False),
+        (101, "upstream_reset_after_response_started{connection_termination}", "-", "1xx", False),
+    ],
+)
+def test_response_is_cut_unless_it_is_whole_or_its_client_has_left(status, why, took, outcome, is_cut) -> None:
+    (flow,) = flows_in(request(status, why, took))
+    assert (flow.outcome, flow.is_cut) == (outcome, is_cut)
+
+
+@pytest.mark.parametrize(
+    ("attempt", "is_repeated"),
+    [
+        ({"flags": "UF", "header_bytes": 0}, False),
+        ({"flags": "UC", "header_bytes": 0}, False),
+        ({"flags": "-", "header_bytes": 99, "unsent": "1"}, False),
+        ({"flags": "UC", "header_bytes": 99, "failure": "TLS_error:SSLV3_ALERT_CERTIFICATE_UNKNOWN"}, False),
+        ({"flags": "UC", "header_bytes": 99}, True),
+        ({"flags": "-", "header_bytes": 99, "unsent": "maybe"}, True),
+        ({"flags": "-", "header_bytes": 99, "unsent": None}, True),
+        ({"flags": "UF", "header_bytes": 0, "attempt_of": "8 a"}, True),
+    ],
+)
+def test_request_is_repeated_if_two_attempts_may_have_reached_an_application(attempt, is_repeated) -> None:
+    still_open = request(took="-", tries=2, when="DownstreamPeriodic")
+    *_, first, second = flows_in({"attempt_of": "7 a"} | attempt, still_open, request(tries=2), request(tries=2))
+    assert first.is_repeated == is_repeated
+    assert second.is_repeated
+
+
+def test_reader_that_knows_no_marks_gets_one_flow_with_all_counts() -> None:
+    flow_log = FlowLog(None, 1 << 20, print)
+    cut = request(why="response_timeout", took="-")
+    records = request(), request(tries=2), cut, request(0, "overload", "-")
+    flow_log.take([(flow._replace(rule=""), (1, 1, 0, 0, 0)) for flow in flows_in(*records)], 60.0)
+    flow_log.store(60.0)
+    plain = flow_log.answer(FlowQuery.read((60, ("time",), "", "", "", False, False, 0)), 61.0).tallies
+    assert {flow[4:]: tally[COUNT] for flow, tally in plain.items()} == {
+        Flow("", "", "", outcome=outcome, time_ms=60_000)[4:]: 2 for outcome in ("2xx", "failed")
+    }
+    question = FlowQuery(60, has_marks=True)
+    (row,) = flow_stats(flow_log.answer(question, 61.0).tallies, question, 61.0)
+    assert [row[name] for name in ("Requests", "Failed", "Cut", "Repeated")] == [4, 2, 1, 1]
