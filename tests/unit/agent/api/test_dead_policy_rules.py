@@ -6,6 +6,7 @@ import pytest
 
 from rostra.server.state.access.acl import SetPolicy
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
+from tests.support.waiting import eventually
 
 READ_ALL = 'key_prefix "" { policy = "read" }\n'
 MISSPELT = READ_ALL + 'key_prefx "secret/" { policy = "deny" }'
@@ -42,6 +43,7 @@ async def test_stored_policy_can_be_written_back_and_rolled_back(tmp_path):
     command = SetPolicy(str(uuid.uuid4()), {"name": "old", "rules": MISSPELT})
     path = f"acl/policy/{command.id}"
     async with acl_cluster(tmp_path) as (server, (api,)):
+        await eventually(lambda: server.node.tables.has_history, what="the leader has begun the history")
         await server.node.own_write(command)
         stored = await manage(api, "GET", path)
         assert (await put(api, path, stored | {"Description": "new"})).status == 200
