@@ -162,6 +162,7 @@ def _survive_signals(words: list[str]) -> None:
         signals.survive(signal.SIGHUP, except_for=signal.SIGUSR2 if is_agent else 0)  # that one stops an agent
     else:
         signals.survive()
+    signals.unblock()
 
 
 def _report_unraisable(unraisable: sys.UnraisableHookArgs) -> None:

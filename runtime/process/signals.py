@@ -46,6 +46,11 @@ def survive(*also: int, except_for: int = 0) -> None:
         signal.signal(number, _handle)
 
 
+def unblock() -> None:
+    """Unblock the signals that the caller has left blocked, so that this process and its children get them."""
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
 def on(number: int, callback: Callable[[], object], loop: AbstractEventLoop | None = None) -> None:
     """Call `callback` at each such signal, and also now if this process has survived that signal before.
 
