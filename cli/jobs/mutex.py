@@ -68,8 +68,9 @@ class Lock:
             return None
         return _put(self.client, self.key, b"", acquire=self.session.id, flags=LOCK_FLAGS)
 
-    def release(self) -> None:
-        _put(self.client, self.key, b"", release=self.session.id, flags=LOCK_FLAGS)
+    def release(self) -> bool:
+        """Release the lock. Return False if it had been lost."""
+        return _put(self.client, self.key, b"", release=self.session.id, flags=LOCK_FLAGS)
 
     def clean_up(self) -> bool:
         """Delete the lock's key. Return False if it is in use."""
@@ -101,11 +102,13 @@ class Semaphore:
         holders = self._holders(rows)
         return None if len(holders) >= self.limit else self._write(rows, {*holders, self.session.id})
 
-    def release(self) -> None:
+    def release(self) -> bool:
         while True:
             rows, _ = self.read(0, 0)
-            if not self.is_held(rows) or self._write(rows, self._holders(rows) - {self.session.id}):
-                return
+            if not self.is_held(rows):
+                return False
+            if self._write(rows, self._holders(rows) - {self.session.id}):
+                return True
 
     def clean_up(self) -> bool:
         rows, _ = self.read(0, 0)

@@ -175,7 +175,7 @@ def main() -> int:
     require_namespaces("tests.torture")
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
-    lock_client = "consul lock" if CONSUL else "rostra lock, because ROSTRA_CONSUL_BIN is not set"
+    lock_client = "rostra lock and consul lock" if CONSUL else "rostra lock alone, because ROSTRA_CONSUL_BIN is not set"
     print(f"torture: seed {options.seed}, with {lock_client}", flush=True)
     try:
         return Torture(options).run()

@@ -1,7 +1,8 @@
 """One `rostra lock` or `consul lock` on every host, all contending for the same lock.
 
 The holder's program also takes a `flock` on a shared file, so the kernel detects two programs that run at once. While a
-holder's host is the victim of a fault, only the lock command itself stops the program.
+holder's host is the victim of a fault, only the lock command itself stops the program. `rostra lock` runs it under
+drawn wrappers; `consul lock` would lose track of it.
 """
 
 from __future__ import annotations
@@ -11,12 +12,12 @@ import random
 import signal
 import subprocess
 import time
-from collections.abc import Sequence
 from pathlib import Path
 
 from tests.support.isolation import inside
 from tests.support.nodes import HTTP
 from tests.support.processes import ROSTRA, Process, die_with_parent, eventually, send
+from tests.support.wrappers import WRAPPERS
 from tests.torture.hosts import Host, TortureCluster
 
 ALONE = "the only holder"
@@ -26,6 +27,9 @@ POLL_S = 0.1
 EXIT_S = 20.0
 #: A program may need up to 5 s to stop.
 STOPPING_S = 2
+WRAPPERS_MAX = 3
+#: Covers a lost session and its closed lock.
+NEXT_HOLDER_S = 40.0
 
 
 def holder_program(witness: Path) -> list[str]:
@@ -41,10 +45,11 @@ def holder_program(witness: Path) -> list[str]:
 
 
 class Locks:
-    def __init__(self, cluster: TortureCluster, rng: random.Random, *, program: Sequence[str] = ROSTRA) -> None:
+    def __init__(self, cluster: TortureCluster, rng: random.Random, *, consul: str = "") -> None:
+        """`consul` is the path of the real Consul, whose `lock` then makes up a third of the contenders."""
         self._cluster = cluster
         self._rng = rng
-        self._program = program
+        self._consul = consul
         self._contenders: dict[Host, Process] = {}
         self.witness = cluster.directory / "lock-witness"
         self.holder: Host | None = None
@@ -61,7 +66,7 @@ class Locks:
     def wait_for_next_holder(self) -> None:
         """Block until the lock is acquired again, which may take a session's TTL and a lock delay. Raises NotYet."""
         before = self.acquisitions
-        eventually("the lock is acquired again", lambda: self.acquisitions > before, 20.0)
+        eventually("the lock is acquired again", lambda: self.acquisitions > before, NEXT_HOLDER_S)
 
     def keep_holder(self) -> Host | None:
         """Return the current holder, if any, which then keeps the lock until its host's `busy` is reset."""
@@ -77,12 +82,21 @@ class Locks:
             for pid in process.tree():
                 send(pid, signal.SIGKILL)
 
+    def _command(self, host: Host, rng: random.Random) -> list[str]:
+        is_consul = self._consul and rng.random() < 1 / 3
+        wrappers = [] if is_consul else rng.choices(list(WRAPPERS.values()), k=rng.randint(0, WRAPPERS_MAX))
+        return [
+            *inside(host.namespace),
+            *([self._consul] if is_consul else ROSTRA),
+            *("lock", f"-http-addr={host.address}:{HTTP}", "-shell=false", "lock"),
+            *(word for wrapper in wrappers for word in wrapper),
+            *holder_program(self.witness),
+        ]
+
     async def _contend(self, host: Host, rng: random.Random) -> None:
-        argv = [*inside(host.namespace), *self._program, "lock", f"-http-addr={host.address}:{HTTP}", "-shell=false"]
-        argv += ["lock", *holder_program(self.witness)]
         env = {"CONSUL_HTTP_TOKEN": host.token}
         while True:
-            process = self._cluster.processes.start(argv, env=env, preexec_fn=die_with_parent)
+            process = self._cluster.processes.start(self._command(host, rng), env=env, preexec_fn=die_with_parent)
             self._contenders[host] = process
             try:
                 if await self._acquire(host, process):

@@ -24,6 +24,7 @@ from tests.torture.events.injection import (
 )
 from tests.torture.fleet import Fleet, FleetHost
 from tests.torture.generated import draw_settings
+from tests.torture.locks import NEXT_HOLDER_S
 from tests.torture.promises import NOTICED_S, Promise, Record
 from tests.torture.reach import Part
 from tests.torture.recovery import Recovery, doctor
@@ -100,7 +101,7 @@ class Rounds:
         """Return the host of each role. The lock's holder keeps the lock until its `busy` is reset."""
         fleet = self._fleet
         leader = eventually("the servers agree on a leader", fleet.leader)
-        holder = eventually("somebody holds the lock", self.workloads.locks.keep_holder, 20)
+        holder = eventually("somebody holds the lock", self.workloads.locks.keep_holder, NEXT_HOLDER_S)
         follower, other_follower = (server for server in fleet.servers if server is not leader)
         roles = {LEADER: leader, FOLLOWER: follower, OTHER_FOLLOWER: other_follower, LOCK_HOLDER: holder}
         return roles | {host.name: host for host in (*fleet.clients, fleet.secondary)}

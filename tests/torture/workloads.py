@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.support.processes import ROSTRA, NotYet
+from tests.support.processes import NotYet
 from tests.torture.changes import Change, Place, changes
 from tests.torture.fleet import REQUEST_ERRORS, SECONDARY, SERVERS, Fleet
 from tests.torture.generated import GeneratedRequests
@@ -58,7 +58,7 @@ class Workloads:
         self._broken_since: dict[str, float] = {}
         self._generated = GeneratedRequests(fleet, seed)
         self.keys = Keys(fleet, self._loop)
-        self.locks = Locks(fleet, random.Random(0), program=[CONSUL] if CONSUL else ROSTRA)
+        self.locks = Locks(fleet, random.Random(seed), consul=CONSUL)
 
     def start(self) -> None:
         threading.Thread(target=self._loop.run_forever, daemon=True).start()

@@ -1,23 +1,16 @@
 """`rostra lock`: runs a program while holding a lock or semaphore that is compatible with `consul lock`.
 
-The main thread waits for the program. A second thread renews the session and monitors the lock. If the lock is lost,
-the second thread notifies the main thread through a pipe, and the program is terminated. It is also terminated if
-the second thread has not confirmed the lock in time. The lock is released only after the program has exited.
-`cli/jobs/lock_signals.py` covers the signals that end or suspend this process.
+A keeper process runs the program (`cli/jobs/keeper.py`), and ends it unless a thread of this process keeps confirming
+the lock (`cli/jobs/lock_monitor.py`). The lock is released only after all of the program's processes have exited.
 """
 
 from __future__ import annotations
 
 import math
-import os
-import select
 import signal
-import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
-from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -25,23 +18,21 @@ from rostra.cli.api import Client, client_for, key_path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.jobs import lock_signals
+from rostra.cli.jobs.descendants import GRACE_S
+from rostra.cli.jobs.kept_program import KeptProgram
 from rostra.cli.jobs.kept_session import TTL_S, WAIT_S, Session
+from rostra.cli.jobs.lock_monitor import NOT_HELD, UNCONFIRMED_S, Monitor, lost
 from rostra.cli.jobs.mutex import Lock, Semaphore, below, holders_in
-from rostra.cli.jobs.process_tree import ProcessTree
 from rostra.cli.jobs.program import by_shell
 from rostra.cli.kv_keys import explain_closed_lock
 from rostra.cli.output import flush, joined, note, say, wide_columns
+from rostra.runtime.consul_version import is_called_consul
 from rostra.runtime.observability import log_queue
-from rostra.runtime.process import syscalls
 
-#: Time between SIGTERM and SIGKILL.
-GRACE_S = 5.0
-#: The lock counts as lost this long after its last confirmation. With GRACE_S, that is the 18 s for which the servers
-#: keep a lost lock closed.
-UNCONFIRMED_S = 13.0
-CONFIRM_EVERY_S = 2.0
 _NOT_TAKEN = "Shutdown triggered or timeout during lock acquisition"
-_LOST = "Lock lost"
+_SHUTDOWN = "Shutdown triggered"
+#: The status of a program that SIGTERM has ended, and of a shell that ran such a program.
+_TERMINATED = (-signal.SIGTERM, 128 + signal.SIGTERM)
 
 
 @lock_signals.fatal_signals_deferred()
@@ -52,31 +43,37 @@ def _lock(call: Call) -> int:
         raise Failed("Lock holder limit must be positive")
     prefix = call.args[0].removeprefix("/")
     words = call.args[1:]
-    log_queue.protect_streams(stdout=True)  # a blocked output must not keep the program running without its lock
+    log_queue.protect_streams(stdout=True)  # a blocked output must not delay the release
     _on_stop(signal.default_int_handler)
     client = client_for({**call.flags, "stale": False})  # a stale read does not prove that we hold the lock
     client.timeout_s = TTL_S
     name = call["name"] or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
-    with failing("Lock setup failed"):
-        session = Session(client, name, "delete" if call["n"] > 1 else "release")
+    argv = by_shell(" ".join(words)) if call["shell"] else words
+    waits = _is_on(call, "wait-background")
     try:
-        with session:
-            with failing("Lock acquisition failed"):
-                mutex = _set_up(call, client, prefix, session)
-                _say_verbose(call, "Attempting lock acquisition")
-                index = _acquire(mutex, call["timeout"] or call["try"] or math.inf, is_verbose=call["verbose"])
-            if index is None:
-                raise Failed(_NOT_TAKEN)
-            ended_well = _hold(call, mutex, words, index)
-            with failing("Lock release failed"):
-                mutex.release()
+        with KeptProgram(argv, passes_stdin=call["pass-stdin"], waits_for_background=waits) as program:
+            with failing("Lock setup failed"):
+                session = Session(client, name, "delete" if call["n"] > 1 else "release")
+            with session:
+                with failing("Lock acquisition failed"):
+                    mutex = _set_up(call, client, prefix, session)
+                    _say_verbose(call, "Attempting lock acquisition")
+                    index = _acquire(mutex, call["timeout"] or call["try"] or math.inf, is_verbose=call["verbose"])
+                if index is None:
+                    raise Failed(_NOT_TAKEN)
+                status = _hold(call, mutex, program, index)
     except KeyboardInterrupt:
         raise Failed(_NOT_TAKEN) from None
     try:
         _say_verbose(call, "Cleanup succeeded" if mutex.clean_up() else "Cleanup aborted, lock in use")
     except Failed as e:
         note(f"Lock cleanup failed: {e}")
-    return 0 if ended_well or not call["child-exit-code"] else 2
+    return status
+
+
+def _is_on(call: Call, flag: str) -> bool:
+    """Return a switch that is on by default, except under the name `consul`: runbooks rely on what Consul does."""
+    return not is_called_consul() if call[flag] is None else bool(call[flag])
 
 
 def _on_stop(handler: Callable[[int, FrameType | None], object]) -> None:
@@ -125,112 +122,42 @@ def _acquire(mutex: Lock | Semaphore, timeout_s: float, *, is_verbose: bool) -> 
         mutex.session.renew_if_due()
 
 
-def _hold(call: Call, mutex: Lock | Semaphore, words: list[str], index: int) -> bool:
-    """Run the program. Return whether it succeeded and the lock was held throughout."""
-    if call["shell"]:
-        words = by_shell(" ".join(words))
-    # A separate process group can be killed as a whole, but cannot read a terminal. On a terminal, share ours.
-    has_group = not os.isatty(0)
+def _hold(call: Call, mutex: Lock | Semaphore, program: KeptProgram, index: int) -> int:
+    """Run the program, release the lock, and return the exit status. Raises Failed if the release fails."""
+    monitor = Monitor(mutex, program, call["monitor-retry"])
+    signals: list[int] = []
+    reason = ""
+
+    def on_signal(number: int, _frame: object) -> None:
+        signals.append(number)
+        program.stop(_SHUTDOWN)
+
+    def on_stopping(ordered: str) -> None:
+        nonlocal reason
+        reason = ordered or lost(f"it has not been confirmed for {UNCONFIRMED_S:g} s")
+        note(f"{reason}, terminating the child")
+
     _say_verbose(call, "Starting handler")
     log_queue.drain()  # our lines come before the program's
-    running, theirs = os.pipe()  # closes when the program and all its children have exited
-    stop_reader, stop_writer = os.pipe()  # carries the reason to stop the program
-    _on_stop(lambda *_: os.write(stop_writer, b"Shutdown triggered"))  # raising could lose the child
-    woken, wake = os.pipe()  # a signal just before `select` would not interrupt it
-    os.set_blocking(wake, False)
-    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-    try:
-        with lock_signals.fatal_signals_unblocked():
-            child = subprocess.Popen(
-                words,
-                stdin=None if call["pass-stdin"] else subprocess.DEVNULL,
-                env={**os.environ, "CONSUL_LOCK_HELD": "true", "ROSTRA_LOCK_INDEX": str(index)},
-                process_group=0 if has_group else None,
-                pass_fds=(theirs,),
-            )
-    except OSError as e:
-        note(f"Error starting handler: {words[0]}: {e.strerror}")
-        return False
-    finally:
-        os.close(theirs)
-    with lock_signals.terminated_at_exit(-child.pid if has_group else child.pid):
-        send = partial(os.killpg, child.pid) if has_group else ProcessTree(child.pid).send
-        monitor = _Monitor(mutex)
-        with lock_signals.suspended_together(send, lambda: time.monotonic() < monitor.held_until):
-            threading.Thread(target=monitor.run, args=(call["monitor-retry"], stop_writer), daemon=True).start()
-            why = _wait(child, monitor, stop_reader, woken)
-            if why:
-                note(f"{why}, terminating the child")
-                _end(send, running, stop_reader)
-            code = child.wait()
+    _on_stop(on_signal)
+    with lock_signals.suspended_together(program.signal):
+        program.start(index, monitor.held_until)
+        threading.Thread(target=monitor.run, daemon=True).start()
+        code = program.wait(on_stopping)
     if code:
         how = f"exit status {code}" if code > 0 else f"signal: {signal.strsignal(-code)}"
         note(f"Error running handler: {how}")
-    _say_verbose(call, "Child terminated" + ("" if why else ", releasing lock"))
-    return not code and not why.startswith(_LOST)
-
-
-class _Monitor:
-    """Confirms that a lock is still held. The program may run until the monotonic time `held_until`."""
-
-    def __init__(self, mutex: Lock | Semaphore) -> None:
-        self._mutex = mutex
-        self.held_until = time.monotonic() + UNCONFIRMED_S
-
-    def run(self, retries: int, stop_writer: int) -> None:
-        """Renew the session and monitor the lock until it is lost. Then write the reason to the pipe."""
-        mutex = self._mutex
-        why = "monitoring stopped"
-        index = 0
-        failures = 0
-        try:
-            while time.monotonic() < self.held_until:
-                try:
-                    mutex.session.renew_if_due()
-                    rows, index = mutex.read(index, CONFIRM_EVERY_S, consistent="")
-                    failures = 0
-                    if not mutex.is_held(rows):
-                        why = "this session no longer holds it"
-                        return
-                    if time.monotonic() < self.held_until:
-                        self.held_until = time.monotonic() + UNCONFIRMED_S
-                except Failed as e:
-                    failures = failures + 1
-                    index = 0
-                    if failures > retries:
-                        why = str(e)
-                        return
-                    time.sleep(1.0)
-        finally:
-            if time.monotonic() < self.held_until:  # otherwise, a second reason would end the grace period
-                os.write(stop_writer, f"{_LOST} ({why})".encode())
-
-
-def _wait(child: subprocess.Popen[bytes], monitor: _Monitor, stop_reader: int, woken: int) -> str:
-    """Wait until the program exits or must be stopped.
-
-    Return "" if the program has exited. Otherwise return the reason to stop it, which is read from the pipe
-    `stop_reader`. `woken` is the signal wakeup pipe.
-    """
-    ended = syscalls.pidfd_open(child.pid)
-    ready: list[int] = []
-    while not ready and (left_s := monitor.held_until - time.monotonic()) > 0:
-        ready, _, _ = select.select([ended, stop_reader, woken], [], [], left_s)
-        if ready == [woken]:
-            os.read(woken, 64)
-            ready = []
-    os.close(ended)
-    if not ready:
-        return f"{_LOST} (the agent has not confirmed it for {UNCONFIRMED_S:g} s)"
-    return "" if ended in ready else os.read(stop_reader, 4096).decode()
-
-
-def _end(send: Callable[[int], None], running: int, stop_reader: int) -> None:
-    """Send SIGTERM, then SIGKILL after the grace period or on a second request to stop."""
-    with suppress(ProcessLookupError, PermissionError):
-        send(signal.SIGTERM)
-        select.select([running, stop_reader], [], [], GRACE_S)
-        send(signal.SIGKILL)
+    _say_verbose(call, "Child terminated" + ("" if reason else ", releasing lock"))
+    with failing("Lock release failed"):
+        was_held = mutex.release()
+    if reason not in ("", _SHUTDOWN):
+        return 2
+    if not was_held:
+        note(lost(NOT_HELD))
+        return 2
+    if call["child-exit-code"] is None and signals[:1] == [signal.SIGTERM] and code in _TERMINATED:
+        return 0  # it has stopped as a service manager asked
+    return 2 if code != 0 and _is_on(call, "child-exit-code") else 0
 
 
 def _why(call: Call) -> None:
@@ -299,12 +226,20 @@ COMMANDS = {
             Flag(
                 "monitor-retry",
                 "Number of consecutive failed queries, one a second, to tolerate before the lock counts as lost."
-                " It is also lost when it cannot be confirmed for 13 seconds.",
+                f" It is also lost when it cannot be confirmed for {UNCONFIRMED_S:g} seconds.",
                 "whole",
                 3,
             ),
             Flag(
-                "child-exit-code", "Exit with status 2 if CHILD fails, or if the lock is lost while it runs.", "switch"
+                "child-exit-code",
+                "Exit with status 2 if CHILD fails. Default: true, but false under the name consul.",
+                "choice",
+            ),
+            Flag(
+                "wait-background",
+                "Hold the lock until the processes that CHILD leaves in the background have exited too."
+                " Default: true, but false under the name consul.",
+                "choice",
             ),
             Flag("pass-stdin", "Pass stdin to CHILD.", "switch"),
             Flag("shell", "Run CHILD with $SHELL, or /bin/sh. Default: true.", "choice", True),
@@ -314,8 +249,9 @@ COMMANDS = {
         child_at=1,
         text="Waits for the lock under PREFIX and runs CHILD. Its environment has CONSUL_LOCK_HELD=true, and"
         " in ROSTRA_LOCK_INDEX a fencing number that increases with each holder. If the lock is lost,"
-        " CHILD gets SIGTERM, then SIGKILL after 5 seconds. 'consul lock' and 'rostra lock' with the same"
-        " PREFIX exclude each other.\n\n"
+        f" CHILD and all its descendants get SIGTERM, then SIGKILL after {GRACE_S:g} seconds. 'consul lock' and"
+        " 'rostra lock' with the same PREFIX exclude each other.\n\n"
+        "The exit status is 1 if the lock cannot be acquired or released, and 2 if it was lost or CHILD failed.\n\n"
         "Flags must come before CHILD. -stale is ignored. 'rostra lock why KEY' shows who holds a lock.",
         max_args=None,
         example="rostra lock -timeout=30s locks/backup ./backup.sh",

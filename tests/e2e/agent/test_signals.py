@@ -88,17 +88,10 @@ def test_lock_kills_a_program_that_ignores_sigterm_before_it_dies_of_a_signal(pr
 
 def test_all_of_the_program_gets_sigterm_if_lock_is_killed(processes, agent):
     lock, program, _ = holder(processes, agent)
-    assert len(program) == 2
+    assert len(program) == 3  # with the keeper
     eventually("lock is monitoring", lambda: handles_sigtstp(lock.pid))
     lock.send(signal.SIGKILL)
     eventually("the program has ended", lambda: gone(program))
-
-
-def test_daemon_of_a_finished_program_is_not_signalled(processes, agent, tmp_path):
-    script = f"(until [ -e {tmp_path}/go ]; do sleep 0.02; done; touch {tmp_path}/alive) >/dev/null 2>&1 &"
-    assert agent.rostra("lock", "daemon", script).status == 0
-    (tmp_path / "go").touch()
-    eventually("the daemon still ran", (tmp_path / "alive").exists)
 
 
 def test_program_is_suspended_and_continued_with_lock(processes, agent, tmp_path):

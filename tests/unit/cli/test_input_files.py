@@ -140,7 +140,7 @@ def test_an_invalid_token_does_not_appear_in_the_error(agent, rostra_cli, monkey
 
 def test_no_command_reads_stdin_or_a_text_file_by_itself():
     #: Files of the host that are edited in place, a log of our own, and files in /proc.
-    exempt = {"completion.py", "dns.py", "init.py", "mesh_probes.py", "process_tree.py"}
+    exempt = {"completion.py", "dns.py", "init.py", "mesh_probes.py"}
     found = [
         f"{path.name}:{node.lineno}"
         for path in Path(rostra.cli.__file__).parent.rglob("*.py")

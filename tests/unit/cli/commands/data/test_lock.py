@@ -110,7 +110,7 @@ async def test_timeout_leaves_no_session(locks: Locks) -> None:
 
 
 async def test_lost_lock_terminates_the_process_group(locks: Locks) -> None:
-    process = await locks.started("-child-exit-code", "x", "(sleep 30; echo late) & echo up; cat; echo late")
+    process = await locks.started("-child-exit-code=false", "x", "(sleep 30; echo late) & echo up; cat; echo late")
     locks.api.servers.apply(DestroySession(*locks.sessions()))
     status = await asyncio.to_thread(process.wait)
     assert status == 2
@@ -152,9 +152,26 @@ async def test_stop_signal_terminates_the_program_and_releases_the_lock(locks: L
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
+    ("number", "words", "status"),
+    [
+        (signal.SIGTERM, ("x", "echo up; read line"), 0),
+        (signal.SIGTERM, ("x", "trap 'exit 1' TERM; echo up; read line"), 2),
+        (signal.SIGTERM, ("-child-exit-code", "x", "echo up; read line"), 2),
+        (signal.SIGINT, ("x", "echo up; read line"), 2),
+    ],
+)
+async def test_status_after_a_stop_signal(locks: Locks, number: int, words: tuple[str, ...], status: int) -> None:
+    process = await locks.started(*words)
+    process.send_signal(number)
+    assert await asyncio.to_thread(process.wait) == status
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
     ("words", "status", "err"),
     [
-        (("x", "exit 3"), 0, "Error running handler: exit status 3"),
+        (("x", "exit 3"), 2, "Error running handler: exit status 3"),
+        (("-child-exit-code=false", "x", "exit 3"), 0, "Error running handler: exit status 3"),
         (("-child-exit-code", "x", "exit 3"), 2, "Error running handler: exit status 3"),
         (("-child-exit-code", "-shell=false", "x", "no-such"), 2, "Error starting handler: no-such: No such file"),
         (("x",), 1, "Key prefix and child command must be specified"),
