@@ -15,7 +15,7 @@ explain.py       explains why a call is allowed or denied
 support.py       declares which proxies apply a field
 unapplied.py     lists those declarations; refusals and warnings for fields that are not applied
 ineffective.py   protections that cannot work as they are written; `needs_http.py` adds those that depend on others
-lint.py          warns about valid entries that are probably mistakes
+lint.py          warns about valid entries that are probably mistakes; `stricter_results.py` compares with 0.7
 plan.py          compares two sets of intentions; `replay.py` tests them against recorded traffic
 flows.py         traffic counters and their aggregation; `paths.py` groups request paths
 log_format.py    access log formats, and the redaction of tokens

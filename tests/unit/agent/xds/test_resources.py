@@ -150,6 +150,48 @@ def test_a_subset_cannot_take_the_cluster_of_a_service_with_a_dot() -> None:
     )
 
 
+def test_inline_certificate_is_served_and_its_key_redacted() -> None:
+    traffic = traffic_of("api-gateway")
+    inline = entry("inline-certificate", "shop", Certificate="its chain", PrivateKey="its secret")
+    given = by_key(inline, *example("API gateway", {'[{ Kind = "file-system-': '[{ Kind = "inline-'}))
+    made = Compiler().compile(SNAPSHOT, traffic._replace(own=traffic.own._replace(entries=given)))
+    assert made.resources[SECRETS, "inline-certificate:shop"]["tls_certificate"] == {
+        "certificate_chain": {"inline_string": "its chain"},
+        "private_key": {"inline_string": "its secret"},
+    }
+    assert "inline-certificate:shop" in str(dump(made)["listeners"])
+    assert made.problems == []
+    assert "its secret" not in str(dump(made))
+
+
+def test_rate_limit_entry_overrides_the_rate_of_service_defaults() -> None:
+    def rates(*given: Any) -> Any:
+        return limits.rates(Compiled(Own("api", "td", "dc1", True, {}, (), "")), Inbound("api", {}, (), by_key(*given)))
+
+    rate = {"InstanceLevel": {"RequestsPerSecond": 5, "Routes": {"PathPrefix": "/a", "RequestsPerSecond": 2}}}
+    defaults = entry("service-defaults", "api", RateLimits=rate)
+    other = entry("rate-limit", "api", InstanceLevel={"RequestsPerSecond": 9})
+    assert rates(defaults) == rates(entry("rate-limit", "api", **rate)) != {}
+    assert rates(defaults, other) == rates(other) != rates(defaults)
+
+
+@pytest.mark.parametrize(("given", "percent"), [(None, 20), (35, 35), (0, 0)])
+def test_the_budget_for_retries_of_service_defaults_reaches_the_cluster(given: int | None, percent: int) -> None:
+    web = entry("service-defaults", "web", UpstreamConfig={"Defaults": {"Limits": {"RetryBudgetPercent": given}}})
+    proxy = merged({"destination_service_name": "web", "upstreams": [{"destination_name": "db"}]}, by_key(web).get)
+    db = upstream("db", 1)._replace(
+        config=proxy_config.usable(proxy_config.UPSTREAM, proxy["upstreams"][0].get("config"))
+    )
+    made = Compiler().compile(SNAPSHOT, Traffic("connect-proxy", Inbound("web", {}, (), {}), (db,)))
+    (cluster,) = (body for (kind, name), body in made.resources.items() if kind == CLUSTERS and name.startswith("db."))
+    assert cluster["circuit_breakers"]["thresholds"][0]["retry_budget"]["budget_percent"] == {"value": percent}
+
+
+def test_a_field_that_envoy_lacks_is_named() -> None:
+    with pytest.raises(ValueError, match='no field named "conect_timeout"'):
+        protos.encode(CLUSTERS, {"conect_timeout": "1s"})
+
+
 NAMES = st.text("ab+-", min_size=1, max_size=3)
 
 
