@@ -42,7 +42,7 @@ from rostra.mesh.support import (
     protective,
 )
 from rostra.wire.values.ciphers import CIPHERS
-from rostra.wire.values.durations import SECOND, format_duration
+from rostra.wire.values.durations import format_duration
 
 HTTP_PROTOCOLS = ("http", "http2", "grpc")
 METHODS = "GET HEAD POST PUT PATCH DELETE CONNECT OPTIONS TRACE"
