@@ -6,6 +6,7 @@ from rostra.agent.xds import defaults, invalid_matches, shapes, tls
 from rostra.agent.xds.authorization import jwt_reasons, rbac
 from rostra.agent.xds.authorization.rules import FILTER, RULE
 from rostra.agent.xds.filters import jwt, jwt_routes, limits, open_connections
+from rostra.agent.xds.listeners import path_normalization
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import (
@@ -132,11 +133,7 @@ def _of_requests(compiled: Compiled, inbound: Inbound, name: str, action: Json) 
         **protective(early_header_mutation_extensions=early),
         forward_client_cert_details=tells and "SANITIZE_SET",
         set_current_client_cert_details=tells and {"uri": True},
-        **protective(
-            normalize_path="InsecureDisablePathNormalization" not in plain,
-            merge_slashes="MergeSlashes" in plain,
-            path_with_escaped_slashes_action=plain.get("PathWithEscapedSlashesAction"),
-        ),
+        **path_normalization.at_service(inbound, host, plain),
         **defaults.for_inbound(config, inbound.protocol, underscores),
         **flows.of_requests(compiled.own, inbound.protocol, inbound.service, has_jwt_filter=bool(verifying)),
     )
