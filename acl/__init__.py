@@ -12,5 +12,6 @@ auth_method.py        validates JWT and OIDC claims for logins
 identity.py           parses and formats SPIFFE identities
 intention.py          decides by intentions whether a service may connect to another
 permission.py         the same for one HTTP request: paths, methods, headers, claims
+equivalents.py        the requests that servers treat as the same, which a deny covers
 headers.py            header matchers, including repeated headers
 """

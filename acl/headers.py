@@ -5,7 +5,7 @@ So a test is applied to each single value and to the joined value. The test of a
 values passes. The test of an allow permission matches only if all of them pass. `agent/xds/authorization/headers.py`
 configures Envoy to do the same.
 
-If a match of `Host` restricts the caller, other spellings of the host match too.
+If a match restricts the caller, each item of a list such as `guest, root` matches too, as do other spellings of `Host`.
 """
 
 from __future__ import annotations
@@ -71,6 +71,11 @@ def separator(name: str) -> str:
     return "; " if name == "cookie" else ","
 
 
+def list_separator(name: str) -> str:
+    """Return the character between the items of this header's value, or "" if it is never a list."""
+    return "" if name == "host" or name.startswith(":") else separator(name).strip()
+
+
 def compares_values(test: Mapping[str, object]) -> bool:
     """Return True if repeating the header can change this test's result. Pseudo-headers have only one value."""
     return "Present" not in test and not canonical_name(str(test["Name"])).startswith(":")
@@ -105,18 +110,28 @@ def header_matches(test: Mapping[str, object], lines: Sequence[str], is_deny: bo
 
     Raises BadRequest if the test's regular expression is too expensive to evaluate.
     """
+    if is_deny and covers_head(test) and [*lines] == ["HEAD"]:
+        return True
     if not lines or "Present" in test:
         return bool(lines) != ("Invert" in test)
     test = with_ascii_host(test)
-    joined, values = values_of(canonical_name(str(test["Name"])), lines)
+    name = canonical_name(str(test["Name"]))
+    joined, values = values_of(name, lines)
     results = (_value_matches(test, value) for value in {joined, *values})
     if needs_every_value(test, is_deny):
         matches = ("Regex" not in test or len(values) <= REGEX_VALUES_MAX) and all(results)
     else:
-        matches = any(results)
+        matches = any(results) or any(_value_matches(test, item) for item in _items(name, joined))
         if of_host := host_test(test):
             matches |= any(_value_matches(of_host, one) for value in values for one in _host_spellings(value))
     return matches != ("Invert" in test)
+
+
+def covers_head(test: Mapping[str, object]) -> bool:
+    """Return True if a deny's test of the pseudo-header `:method` matches HEAD because it matches GET."""
+    if canonical_name(str(test["Name"])) != ":method" or "Present" in test:
+        return False
+    return _value_matches(test, "GET") != ("Invert" in test)
 
 
 def host_test(test: Mapping[str, Any]) -> dict[str, Any]:
@@ -127,6 +142,11 @@ def host_test(test: Mapping[str, Any]) -> dict[str, Any]:
         return {**test, "Regex": f"(?i){test['Regex']}"}
     ends = {way: _host_spellings(test[way])[1] or test[way] for way in ("Exact", "Suffix") if way in test}
     return {**test, **ends, "IgnoreCase": True}
+
+
+def _items(name: str, joined: str) -> set[str]:
+    between = list_separator(name)
+    return {item.strip(" \t") for item in joined.split(between)} - {""} if between else set()
 
 
 def _host_spellings(host: str) -> tuple[str, str, str]:

@@ -1,9 +1,12 @@
 """L7 intentions: authorize one HTTP request by its path, method, headers and JWT claims.
 
 `intention.py` finds the deciding intention. Its permissions, which are maps as in a service-intentions entry, are tried
-in order, and the first match applies. If none matches, the default policy decides, not the next intention. Applications
-interpret `//`, `..`, `%2F` and `;` differently, so a request is allowed only if every possible interpretation
-("reading") of its path is allowed. `headers.py` does the same for repeated headers.
+in order, and the first match applies. If none matches, the default policy decides. But a list that ends with an allow
+cancels no deny of lower precedence: see `with_fallback`.
+
+Applications interpret `//`, `..`, `%2F` and `;` differently, so a request is allowed only if every possible
+interpretation ("reading") of its path is allowed. `headers.py` does the same for repeated headers. A deny also covers
+the requests that `equivalents.py` defines.
 """
 
 from __future__ import annotations
@@ -14,10 +17,11 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
 from rostra.acl import claims
+from rostra.acl.equivalents import denied_expression, denied_methods, is_denied_path
 from rostra.acl.headers import VALUES_MAX, canonical_name, compared_names, header_matches, values_of
 from rostra.acl.intention import HERE, Origin, decide
 from rostra.wire.errors import BadRequest
-from rostra.wire.values.pattern import whole_pattern
+from rostra.wire.values.pattern import derived_pattern, whole_pattern
 
 Json = dict[str, Any]
 
@@ -25,6 +29,7 @@ Json = dict[str, Any]
 _FORMS_MAX = 64
 #: A request is denied if its path is longer than this.
 _PATH_CHARS_MAX = 8192
+_DENY_ALL: Json = {"Action": "deny", "HTTP": {"PathPrefix": "/"}}
 
 
 class HttpIntention(NamedTuple):
@@ -38,10 +43,19 @@ class HttpIntention(NamedTuple):
     peer: str = ""  # the link whose sources it applies to
     is_local_deny: bool = False
     drain_ms: int = 0
+    #: The intention that can still deny a request which matches no permission. Only `with_fallback` sets it.
+    fallback: HttpIntention | None = None
 
     @property
     def has_http_rules(self) -> bool:
         return bool(self.permissions or self.jwt)
+
+    @property
+    def all_permissions(self) -> tuple[Json, ...]:
+        """The permissions, followed by those of the fallback. The default policy decides if none of them matches."""
+        if self.fallback is None:
+            return self.permissions
+        return (*self.permissions, *(self.fallback.all_permissions or [_DENY_ALL]))
 
     def for_origin(self, origin: Origin) -> HttpIntention:
         """Return the intention as it applies to a site: unqualified permissions allow nothing to a peer."""
@@ -66,6 +80,7 @@ class Verdict(NamedTuple):
     `winner` is the matching intention, or None if there is none. `path` is the interpretation of the request's path
     that led to the decision. `passed` lists why each permission before the first matching one did not match. `refusal`
     gives the reason for a denial that no permission decided, such as a missing JWT or an ambiguous path.
+    `of_fallback` is the decision of the winner's fallback, if that was consulted.
     """
 
     allowed: bool
@@ -73,6 +88,7 @@ class Verdict(NamedTuple):
     path: str = ""
     passed: tuple[str, ...] = ()
     refusal: str = ""
+    of_fallback: Verdict | None = None
 
 
 def connection_action(action: str, jwt: Json) -> str:
@@ -96,6 +112,35 @@ def written_action(action: str, permissions: Sequence[Json], jwt: Json) -> str:
     return action
 
 
+def with_fallback(
+    winner: HttpIntention,
+    source: str,
+    destination: str,
+    intentions: Iterable[HttpIntention],
+    default_allow: bool,
+    origin: Origin = HERE,
+) -> HttpIntention:
+    """Return the deciding intention as it applies to the site `origin`, with its `fallback` among `intentions`.
+
+    The fallback of a list that ends with an allow is the intention that would decide without it, unless that is an
+    allow. Otherwise, allowing one request would allow all others. The default policy deny needs no fallback.
+    """
+    applied = winner.for_origin(origin)
+    if not (origin.default(default_allow) and applied.permissions and applied.permissions[-1]["Action"] == "allow"):
+        return applied
+    others = [one for one in intentions if one != winner]
+    lower = decide(source, destination, others, default_allow, origin).winner
+    if not isinstance(lower, HttpIntention) or written_action(lower.action, lower.permissions, lower.jwt) == "allow":
+        return applied
+    lower = with_fallback(lower, source, destination, others, default_allow, origin)
+    return applied._replace(fallback=lower._replace(jwt={}))  # it is the winner's, because both are in one entry
+
+
+def reads_path(match: Json) -> bool:
+    """Return whether the HTTP match of a permission tells any two paths apart."""
+    return "PathExact" in match or "PathRegex" in match or plain_path(match.get("PathPrefix", "/")) != "/"
+
+
 def decide_request(
     source: str,
     destination: str,
@@ -105,52 +150,70 @@ def decide_request(
     origin: Origin = HERE,
 ) -> Verdict:
     """Decide whether the service `source` of the site `origin` may send this request to `destination`."""
+    intentions = tuple(intentions)
     allowed, winner = decide(source, destination, intentions, default_allow, origin)
     if not isinstance(winner, HttpIntention):
         return Verdict(allowed, None, refusal=f"{destination} is not exported to {origin.site}" * origin.is_shut_out)
-    winner = winner.for_origin(origin)
+    winner = with_fallback(winner, source, destination, intentions, default_allow, origin)
     default_allow = origin.default(default_allow)
     if winner.jwt and (lack := _token_lacks(winner.jwt, request)):
         return Verdict(False, winner, refusal=lack)
     if not winner.permissions:
         return Verdict(allowed or bool(winner.jwt), winner)
-    for name in compared_names(winner.permissions):
-        if len(values_of(name, _lines(request, name))[1]) > VALUES_MAX:
-            return Verdict(False, winner, refusal=f"the header {name} has more than {VALUES_MAX} different values")
+    is_read = any(reads_path(one["HTTP"]) for one in winner.all_permissions) or not request.path.startswith("/")
     try:
-        verdicts = [_of_path(winner, request._replace(path=path), default_allow) for path in readings(request.path)]
+        paths = readings(request.path) if is_read else [request.path.partition("?")[0]]
+        verdicts = [_of_path(winner, request._replace(path=path), default_allow) for path in paths]
     except BadRequest as error:
         return Verdict(False, winner, refusal=error.message)
     return next((verdict for verdict in verdicts if not verdict.allowed), verdicts[0])
 
 
 def _of_path(winner: HttpIntention, request: HttpRequest, default_allow: bool) -> Verdict:
+    for name in compared_names(winner.permissions):
+        if len(values_of(name, _lines(request, name))[1]) > VALUES_MAX:
+            return Verdict(False, winner, refusal=f"the header {name} has more than {VALUES_MAX} different values")
     passed: list[str] = []
     for permission in winner.permissions:
         if not (why := _mismatch(permission, request)):
             return Verdict(permission["Action"] == "allow", winner, request.path, tuple(passed))
         passed.append(why)
-    return Verdict(default_allow, winner, request.path, tuple(passed))
+    if winner.fallback is None:
+        return Verdict(default_allow, winner, request.path, tuple(passed))
+    lower = _of_path(winner.fallback, request, default_allow and bool(winner.fallback.permissions))
+    return Verdict(lower.allowed, winner, request.path, tuple(passed), lower.refusal, lower)
 
 
 def _mismatch(permission: Json, request: HttpRequest) -> str:
     """Return why a permission does not match the request, or "" if it does."""
     match = permission["HTTP"]
-    path = request.path
-    if "PathExact" in match and path != plain_path(match["PathExact"]):
-        return f"the path is not {match['PathExact']}"
-    if "PathPrefix" in match and not path.startswith(plain_path(match["PathPrefix"])):
-        return f"the path does not begin with {match['PathPrefix']}"
-    # A regular expression may expect escapes, and its `.` matches no line break.
-    if "PathRegex" in match and not any(map(whole_pattern(match["PathRegex"]), (path, quote(path, "/:@!$&'()*+,;=")))):
-        return f"the path does not match {match['PathRegex']}"
-    if "Methods" in match and request.method.upper() not in match["Methods"]:
-        return f"the method is not {' or '.join(match['Methods'])}"
+    is_deny = permission["Action"] == "deny"
+    if why := _path_mismatch(match, request.path, is_deny):
+        return why
+    methods = denied_methods(match.get("Methods", ())) if is_deny else match.get("Methods", ())
+    if methods and request.method.upper() not in methods:
+        return f"the method is not {' or '.join(methods)}"
     for test in match.get("Header", ()):
         lines = _lines(request, canonical_name(test["Name"]))
-        if not header_matches(test, lines, permission["Action"] == "deny"):
+        if not header_matches(test, lines, is_deny):
             return f"the header {test['Name']} does not match"
     return _token_lacks(permission["JWT"], request) if "JWT" in permission else ""
+
+
+def _path_mismatch(match: Json, path: str, is_deny: bool) -> str:
+    if expression := match.get("PathRegex"):
+        matches = derived_pattern(denied_expression(expression)) if is_deny else whole_pattern(expression)
+        # A regular expression may expect escapes, and its `.` matches no line break.
+        return (
+            "" if matches(path) or matches(quote(path, "/:@!$&'()*+,;=")) else f"the path does not match {expression}"
+        )
+    is_prefix = "PathExact" not in match
+    written = match.get("PathExact") or match.get("PathPrefix", "/")
+    if is_deny:
+        is_match = is_denied_path(path, plain_path(written), is_prefix=is_prefix)
+    else:
+        is_match = path.startswith(plain_path(written)) if is_prefix else path == plain_path(written)
+    return "" if is_match else f"the path {'does not begin with' if is_prefix else 'is not'} {written}"
 
 
 def _lines(request: HttpRequest, name: str) -> Sequence[str]:

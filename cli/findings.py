@@ -11,6 +11,8 @@ from rostra.cli.command import Flag
 from rostra.cli.output import as_json, joined, say
 from rostra.runtime.observability.escape import escape
 
+#: The level of a finding that only informs, and fails no pipeline.
+NOTE = "note"
 FORMAT = Flag(
     "format",
     "Output format.",
@@ -32,9 +34,10 @@ class Finding(NamedTuple):
 def report(findings: Sequence[Finding], form: str, tool: str, nothing: str) -> int:
     """Print the findings in the format `form`, and return the exit status.
 
-    The status is 0 without findings, 1 if any finding is an error, and 2 otherwise. The parameter `nothing` is the
-    message that the plain format prints if there are no findings.
+    The status is 1 if any finding is an error, 2 if any is a warning, and 0 otherwise. The plain format prints
+    `nothing` if there are only notes, or no findings.
     """
+    problems = [finding for finding in findings if finding.level != NOTE]
     if form == "json":
         rows = [{"Rule": f.rule, "Level": f.level, "Message": f.message, "Where": f.where} | f.more for f in findings]
         say(as_json(rows, 2, ensure_ascii=True))
@@ -44,10 +47,11 @@ def report(findings: Sequence[Finding], form: str, tool: str, nothing: str) -> i
     elif form == "junit":
         say(_junit(findings, tool))
     else:
-        say(joined(": ".join(filter(None, (f.where, f.rule, f.message))) for f in findings) or nothing)
+        lines = [": ".join(filter(None, (f.where, NOTE * (f.level == NOTE), f.rule, f.message))) for f in findings]
+        say(joined(lines if problems else [*lines, nothing]))
     if any(finding.level == "error" for finding in findings):
         return 1
-    if findings:
+    if problems:
         return 2
     return 0
 
@@ -63,10 +67,12 @@ def _result(finding: Finding) -> dict[str, object]:
 def _junit(findings: Sequence[Finding], tool: str) -> str:
     from xml.etree.ElementTree import Element, SubElement, tostring
 
-    suite = Element("testsuite", name=tool, tests=str(len(findings) or 1), failures=str(len(findings)))
+    failures = sum(finding.level != NOTE for finding in findings)
+    suite = Element("testsuite", name=tool, tests=str(len(findings) or 1), failures=str(failures))
     for finding in findings:
         case = SubElement(suite, "testcase", classname=finding.where or tool, name=f"{finding.rule}: {finding.message}")
-        SubElement(case, "failure", type=finding.rule, message=finding.message)
+        if finding.level != NOTE:
+            SubElement(case, "failure", type=finding.rule, message=finding.message)
     if not findings:
         SubElement(suite, "testcase", classname=tool, name="nothing was found")
     return escape(tostring(suite, encoding="unicode"))  # XML cannot hold control characters

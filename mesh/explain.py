@@ -40,6 +40,9 @@ def explain_call(policy: Policy, source: str, destination: str, request: HttpReq
         verdict = decide_request(source, destination, request, [ruling], policy.default(source))
         allowed = verdict.allowed
         reasons, change = _of_request(ruling, request, verdict)
+        while verdict.of_fallback:
+            verdict = verdict.of_fallback
+            overruled = [one for one in overruled if spelled(one) != spelled(verdict.winner)]
     return {
         "Allowed": allowed,
         "Winner": winner,
@@ -67,14 +70,23 @@ def _of_request(winner: HttpIntention, request: HttpRequest, verdict: Verdict) -
         return [verdict.refusal], "correct the request"
     if not winner.permissions:
         return ["the request's JWT meets the entry's requirements"], "require another claim in the entry's JWT block"
-    at = len(verdict.passed)
     reasons = [f"an application may read the path as {verdict.path}"] if verdict.path != request.path else []
-    reasons += [f"Permissions[{i}] does not match: {why}" for i, why in enumerate(verdict.passed)]
     change = f"add a permission that {'denies' if verdict.allowed else 'allows'} {request.method} {verdict.path}"
-    if at == len(winner.permissions):
-        return [*reasons, "no permission matches, so the default policy applies"], change
-    fits = f"Permissions[{at}] matches, and its action is {winner.permissions[at]['Action']}"
-    return [*reasons, fits], f"{change} before Permissions[{at}]"
+    at = len(verdict.passed)
+    place = f" before Permissions[{at}]" if at < len(winner.permissions) else ""
+    return [*reasons, *_of_permissions(winner, verdict)], change + place
+
+
+def _of_permissions(intention: HttpIntention, verdict: Verdict) -> list[str]:
+    reasons = [f"Permissions[{i}] does not match: {why}" for i, why in enumerate(verdict.passed)]
+    if (at := len(verdict.passed)) < len(intention.permissions):
+        permission = intention.permissions[at]
+        return [*reasons, f"Permissions[{at}] matches, and its action is {permission['Action']}"]
+    if intention.fallback is None or verdict.of_fallback is None:
+        return [*reasons, "no permission matches, so the default policy applies"]
+    reasons.append(f"no permission matches and the last is an allow, so this applies: {_spelled(intention.fallback)}")
+    lower = _of_permissions(intention.fallback, verdict.of_fallback) if intention.fallback.permissions else []
+    return [*reasons, *(f"{spelled(intention.fallback)}: {reason}" for reason in lower)]
 
 
 def _spelled(one: HttpIntention) -> str:

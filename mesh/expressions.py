@@ -12,14 +12,10 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from rostra.wire.errors import BadRequest
+from rostra.wire.values import pattern
 from rostra.wire.values.pattern import latin1_error, whole_pattern
 
-#: One token of an expression. No token begins inside a quoted literal, an escape, a class or the name of a group.
-TOKEN = re.compile(
-    r"\\Q(?P<quoted>.*?)(?:\\E|\Z)|\\[xpP]\{[^}]*\}|\\[0-7]{3}|\\.|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]])*+\]"
-    r"|\(\?P?<\w+>|.",
-    re.DOTALL,
-)
+TOKEN = pattern.TOKEN
 _NON_ASCII = r"(?:[^\x00-\x7f]|%[89a-fA-F][[:xdigit:]])+"
 _ADVICE = "Envoy matches bytes, so write a non-ASCII character itself, and not inside [...]"
 

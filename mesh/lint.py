@@ -10,15 +10,17 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rostra.acl.claims import INTEGER_MAX, text_of
-from rostra.acl.intention import ANY, list_warnings, qualified, split_source
-from rostra.acl.permission import plain_path
+from rostra.acl.equivalents import denied_methods, is_denied_path
+from rostra.acl.intention import ANY, Origin, list_warnings, qualified, split_source
+from rostra.acl.permission import HttpIntention, plain_path
 from rostra.mesh.chain import protocol_of
-from rostra.mesh.entries import INTENTIONS, EntryKey, Find, expressions_of, services_of
+from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey, Find, expressions_of, services_of
 from rostra.mesh.expressions import unicode_feature
 from rostra.mesh.fields import Json, Path, dotted
 from rostra.mesh.jwt_requirements import claims_of, holders
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, REQUEST_TIMEOUT_NS, can_be_service
 from rostra.mesh.kinds.routing import HASHING, http_match
+from rostra.mesh.plan import Policy
 from rostra.mesh.proxy_config import warnings
 from rostra.mesh.unapplied import unapplied_in
 from rostra.wire.values.ciphers import CIPHERS
@@ -28,7 +30,7 @@ ONLY_TCP = "only Envoy inspects requests: on a host without it, sources with Per
 #: Each rule is compared with this many preceding rules, and with the first catch-all.
 _COMPARED_MAX = 32
 #: The rule for other fields without effect. `intention lint` omits it, because its findings fail a pipeline.
-_HARMLESS = "no-effect"
+HARMLESS = "no-effect"
 _NAME_FIELDS = frozenset({"Name", "Service", "ServiceSubset", "Peer", "Datacenter"})
 #: The blocks whose name fields refer to services or sites. Elsewhere, as for a query parameter, any name may be right.
 _BLOCKS_OF_SERVICES = frozenset(
@@ -63,10 +65,10 @@ def remarks(
     for expression, at in expressions_of(entry).items():
         if feature := unicode_feature(expression):
             text = f"Envoy matches bytes, so {feature[:64]} works only for ASCII: list other characters, as in (é|É)"
-            yield LintWarning(_HARMLESS, text, at.path)
+            yield LintWarning(HARMLESS, text, at.path)
     for one in unapplied_in(entry, find):
         is_essential = one.is_protective or entry["Kind"] == "fault-injection"
-        yield LintWarning("not-http" if is_essential else _HARMLESS, one.reason, one.setting.path)
+        yield LintWarning("not-http" if is_essential else HARMLESS, one.reason, one.setting.path)
     if entry["Kind"] == INTENTIONS and default_allow is not False:
         yield from _left_to_default(entry, find, datacenters, is_known=default_allow is not None)
 
@@ -74,7 +76,7 @@ def remarks(
 def entry_warnings(entry: Json, find: Find) -> list[LintWarning]:
     """Return only the warnings about mistyped names, and fields that are not applied, or apply only in part."""
     found = remarks(entry, find) if entry["Kind"] != INTENTIONS else _mistyped_names(entry)
-    return [one for one in found if one.rule in ("ignored", "not-http", "widening", "spaces", "list", _HARMLESS)]
+    return [one for one in found if one.rule in ("ignored", "not-http", "widening", "spaces", "list", HARMLESS)]
 
 
 def remarks_among(
@@ -84,7 +86,7 @@ def remarks_among(
     named = {name for _, name in entries}
     for entry in entries.values():
         for remark in remarks(entry, entries.get, default_allow):
-            if remark.rule != _HARMLESS:
+            if remark.rule != HARMLESS:
                 yield entry, remark
         for service in services_of(entry):
             if service not in named:
@@ -167,7 +169,7 @@ def _jwt_rules(entry: Json) -> Iterator[LintWarning]:
                 yield LintWarning("whole-scope", text, (*at, *below))
             if re.fullmatch("-?[0-9]{16,19}", text_of(claim)) and abs(int(text_of(claim))) > INTEGER_MAX:
                 text = f"it matches only a string, because a numeric claim may be at most {INTEGER_MAX}"
-                yield LintWarning(_HARMLESS, text, (*at, *below))
+                yield LintWarning(HARMLESS, text, (*at, *below))
 
 
 def _matches_options(entry: Json, at: Path, holder: Json) -> bool:
@@ -182,15 +184,15 @@ def _source(source: Json) -> str:
 
 
 def _match_of(permission: Json) -> Json:
-    return {**permission["HTTP"], **({"JWT": permission["JWT"]} if "JWT" in permission else {})}
+    """Return all conditions of a permission, with its `Action`."""
+    return permission["HTTP"] | {name: permission[name] for name in ("Action", "JWT") if name in permission}
 
 
 def _left_to_default(entry: Json, find: Find, datacenters: Container[str], *, is_known: bool) -> Iterator[LintWarning]:
     """Warn about L7 intentions that probably let unmatched requests through by mistake.
 
-    A request that matches no permission gets the default policy, not the next intention. Under default allow, that is
-    probably unintended in two cases: all permissions are "allow", or the intention takes precedence over a deny
-    intention.
+    Under default allow, that is probably unintended in two cases: all permissions are "allow" and there is no deny to
+    fall back to, or the list ends with a deny and takes precedence over a deny intention.
 
     `is_known` is true if the default policy is known to be allow, and false if the policy is unknown. If the policy is
     unknown, only the second case is reported, because the first case is normal under default deny.
@@ -201,6 +203,11 @@ def _left_to_default(entry: Json, find: Find, datacenters: Container[str], *, is
         return
     general = {_source(one): one.get("Action") for one in (find((INTENTIONS, ANY)) or {}).get("Sources", ())}
     own = {_source(one): one.get("Action") for one in entry["Sources"]}
+    related = {
+        key: one for key in (GLOBAL, ("service-defaults", name.lower()), (INTENTIONS, ANY)) if (one := find(key))
+    }
+    origins = {one["Peer"]: Origin(one["Peer"]) for one in entry["Sources"] if "Peer" in one}
+    policy = Policy(related | {(INTENTIONS, name.lower()): entry}, True, origins=origins)
     for i, source in enumerate(entry["Sources"]):
         permissions = source.get("Permissions", ())
         if (
@@ -209,7 +216,10 @@ def _left_to_default(entry: Json, find: Find, datacenters: Container[str], *, is
             or any(_Demands.of(_match_of(one)).covers(everything) for one in permissions)
         ):
             continue
-        overruled = _overruled_deny(source["Name"], name, own, general)
+        ruling = policy.ruling(_source(source), name)
+        if isinstance(ruling, HttpIntention) and ruling.fallback:
+            continue
+        overruled = _overruled_deny(source["Name"], name, own, general) if permissions[-1]["Action"] == "deny" else ""
         if overruled or (is_known and all(one["Action"] == "allow" for one in permissions)):
             why = "the default policy is allow, so" if is_known else "if the default policy is allow,"
             despite = f" ({overruled} (deny) does not apply to it)" if overruled else ""
@@ -380,18 +390,30 @@ class _Demands(NamedTuple):
     is_any_case: bool
     methods: frozenset[str]
     tests: frozenset[str]
+    is_exact: bool
+    is_deny: bool
 
     @classmethod
     def of(cls, match: Json) -> _Demands:
         tests = [(name, test) for name in ("Header", "QueryParam") for test in match.get(name, ())]
-        tests += [(name, match[name]) for name in ("JWT", "PathExact", "PathRegex") if name in match]
+        tests += [(name, match[name]) for name in ("JWT", "PathRegex") if name in match]
         tests = [test for test in tests if test not in (("PathRegex", ".*"), ("PathRegex", "/.*"))]
         prefix = plain_path(match.get("PathExact") or match.get("PathPrefix") or "/")
         is_any_case = "CaseInsensitive" in match or prefix == "/"
-        return cls(prefix, is_any_case, frozenset(match.get("Methods", ())), frozenset(map(repr, tests)))
+        methods = frozenset(match.get("Methods", ()))
+        is_deny = match.get("Action") == "deny"
+        return cls(prefix, is_any_case, methods, frozenset(map(repr, tests)), "PathExact" in match, is_deny)
 
     def covers(self, later: _Demands) -> bool:
-        """Return whether this match certainly accepts every request that `later` accepts."""
-        has_methods = not self.methods or frozenset() < later.methods <= self.methods
-        has_paths = later.prefix.startswith(self.prefix) and self.is_any_case >= later.is_any_case
+        """Return whether this match certainly accepts every request that `later` accepts as it is written."""
+        methods = frozenset(denied_methods([*self.methods])) if self.is_deny else self.methods
+        has_methods = not methods or frozenset() < later.methods <= methods
+        if self.is_deny:  # no rule has a NUL, so it stands for any rest of the path
+            has_paths = is_denied_path(
+                later.prefix + "\0" * (not later.is_exact), self.prefix, is_prefix=not self.is_exact
+            )
+        elif self.is_exact:
+            has_paths = later.is_exact and later.prefix == self.prefix and self.is_any_case >= later.is_any_case
+        else:
+            has_paths = later.prefix.startswith(self.prefix) and self.is_any_case >= later.is_any_case
         return has_methods and has_paths and self.tests <= later.tests

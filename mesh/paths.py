@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 
+from rostra.acl.equivalents import is_denied_path
+
 #: The class of truncated paths, and of paths that applications interpret differently.
 ODD = "(odd)"
 ANY_PATH = "/**"
@@ -39,6 +41,27 @@ def wider(route: str) -> str:
     there are too many classes.
     """
     return f"/{route.split('/')[1]}/**" if route.count("/") > 1 else ANY_PATH
+
+
+def fits_deny(route: str, denied: str, *, is_prefix: bool) -> bool | None:
+    """Like `fits`, for the path of a deny, which matches in any case and with or without a trailing slash."""
+    known, star, _ = route.partition("*")
+    if not route.startswith("/"):
+        return None
+    if not star:
+        return is_denied_path(route, denied, is_prefix=is_prefix)
+    if is_prefix and is_denied_path(known, denied, is_prefix=True):
+        return True
+    # Any segment may be behind a star, because a word in an unusual case is no word.
+    segments = denied.removesuffix("/").split("/")
+    parts = route.split("/")
+    if parts[-1] == "**":
+        parts += ["*"] * (len(segments) - len(parts))
+    filled = [segment if "*" in part else part for part, segment in zip(parts, segments)]
+    guess = "/".join(filled + parts[len(filled) :])
+    is_possible = is_denied_path(guess, denied, is_prefix=is_prefix)
+    is_possible |= guess.endswith("/**") and is_denied_path(guess.removesuffix("**"), denied, is_prefix=is_prefix)
+    return None if is_possible else False
 
 
 def fits(route: str, wanted: str, *, is_prefix: bool) -> bool | None:

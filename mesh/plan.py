@@ -12,8 +12,9 @@ from itertools import islice, product
 from typing import NamedTuple
 
 from rostra.acl.claims import text_of
+from rostra.acl.equivalents import denied_methods
 from rostra.acl.intention import ANY, HERE, Origin, applies, decide, qualified, split_source
-from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
+from rostra.acl.permission import HttpIntention, HttpRequest, decide_request, reads_path, with_fallback
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import INTENTIONS, EntryKey
 from rostra.mesh.fields import Json
@@ -109,9 +110,12 @@ class Policy:
         """Return the decision for all of the pair's traffic, or the L7 intention that decides per request."""
         if self.local_deny(source, destination):
             return False
-        for winner in self.fitting(source, destination)[:1]:
+        fitting = self.fitting(source, destination)
+        for winner in fitting[:1]:
             if winner.has_http_rules and self.speaks_http(destination):
-                return HttpIntention(source, destination, winner.action, winner.permissions, winner.jwt)
+                call = split_source(source)[1], destination
+                lower = with_fallback(winner, *call, fitting, self.default_allow, self.origin(source) or HERE).fallback
+                return HttpIntention(source, destination, winner.action, winner.permissions, winner.jwt, fallback=lower)
             return winner.action == "allow"
         return self.default(source)
 
@@ -156,7 +160,7 @@ def _is_implied(before: Policy, after: Policy, source: str, destination: str, na
 
     def rules(policy: Policy, name: str) -> object:
         ruling = policy.ruling(name, destination)
-        return ruling if isinstance(ruling, bool) else (ruling.permissions, ruling.jwt)
+        return ruling if isinstance(ruling, bool) else (ruling.all_permissions, ruling.jwt)
 
     return all(rules(policy, source) == rules(policy, others) for policy in (before, after))
 
@@ -173,21 +177,46 @@ def _differences(
     if not intentions:
         yield "allowed" if new else "denied", ""
         return
-    permissions = [permission for one in intentions for permission in one.permissions]
+    permissions = [permission for one in intentions for permission in one.all_permissions]
     jwts = [jwt for jwt in (*(one.jwt for one in intentions), *(one.get("JWT") for one in permissions)) if jwt]
     samples = list(islice(_samples([one["HTTP"] for one in permissions], jwts), _SAMPLES_MAX + 1))
-    named = {method for one in permissions for method in one["HTTP"].get("Methods", ())}
+    named = {method for one in permissions for method in _methods(one)}
     groups = [[method] for method in sorted(named)] + [[m for m in METHODS.split() if m not in named] or ["OTHER"]]
-    for sample in samples:
+
+    def changes(sample: HttpRequest) -> dict[bool, list[str]]:
         methods: dict[bool, list[str]] = {}
         for group in groups:
             request = sample._replace(method=group[0])
             if (allowed := allows(new, request)) != allows(old, request):
                 methods.setdefault(allowed, []).extend(group)
-        for allowed, those in methods.items():
-            yield "allowed" if allowed else "denied", _told(sample, those)
+        return methods
+
+    has_denied_path = any(one["Action"] == "deny" and reads_path(one["HTTP"]) for one in permissions)
+    paths = {sample.path for sample in samples}
+    for sample in samples:
+        found = [(sample, changes(sample))]
+        for path in sorted(_equivalents(sample.path) - paths) if has_denied_path else ():
+            # An equivalent path is listed only for a change that the sample itself does not show.
+            other = sample._replace(path=path)
+            shown = found[0][1]
+            found.append((other, {way: its for way, its in changes(other).items() if {*its} - {*shown.get(way, ())}}))
+        for request, methods in found:
+            for allowed, those in methods.items():
+                yield "allowed" if allowed else "denied", _told(request, those)
     if jwts or len(samples) > _SAMPLES_MAX or any(one["HTTP"].keys() & {"PathRegex", "Header"} for one in permissions):
         yield "changed", "other requests may be affected too: review its regular expressions, headers and JWT rules"
+
+
+def _methods(permission: Json) -> tuple[str, ...]:
+    methods = permission["HTTP"].get("Methods", ())
+    return denied_methods(methods) if permission["Action"] == "deny" else tuple(methods)
+
+
+def _equivalents(path: str) -> set[str]:
+    """Return a sample path in another case, and with or without a trailing slash, which only denies take for it."""
+    stem = path.removesuffix(f"/{_MORE}").removesuffix("/")
+    paths = {path} if stem.endswith(_MORE) or not stem else {path, stem, f"{stem}/"}
+    return paths | {one.swapcase() for one in paths}
 
 
 def _samples(matches: list[Json], jwts: list[Json]) -> Iterator[HttpRequest]:

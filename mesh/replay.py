@@ -51,18 +51,8 @@ def judged(policy: Policy, flow: Flow) -> tuple[str, str]:
         return ALLOWED if ruling else DENIED, rule
     if not ruling.permissions:
         return UNSURE, f"{rule}: JWT"
-    known = [_as_far_as_known(permission, flow) for permission in ruling.permissions]
-    request = HttpRequest(flow.method, flow.route if flow.route.startswith("/") else "/")
-
-    def allows(favoured: str) -> bool:
-        those = tuple(one for one, fits in known if fits or (fits is None and one["Action"] == favoured))
-        intentions = [HttpIntention(*flow[1:3], "deny", those)] if those else []
-        return decide_request(*flow[1:3], request, intentions, policy.default(flow.source)).allowed
-
-    if not allows("allow"):
-        return DENIED, rule
-    is_sure = all(fits is not None for _, fits in known) or (flow.route != paths.ODD and allows("deny"))
-    return ALLOWED if is_sure and not ruling.jwt else UNSURE, rule
+    decision = _of_permissions(ruling.all_permissions, flow, policy.default(flow.source))
+    return UNSURE if decision == ALLOWED and ruling.jwt else decision, rule
 
 
 def simulate(tallies: Tallies, before: Policy, after: Policy) -> dict[Change, tuple[int, int]]:
@@ -100,7 +90,9 @@ def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> 
             if ruling is False:
                 continue
             # Keep existing permissions: they may test headers and claims, which the flow log does not record.
-            permissions = list(ruling.permissions) if isinstance(ruling, HttpIntention) else []
+            permissions = (
+                _kept_permissions(ruling, its, present.default(source)) if isinstance(ruling, HttpIntention) else []
+            )
             is_wide = False
             if not permissions and present.speaks_http(destination):
                 permissions = _permissions(its)
@@ -117,6 +109,32 @@ def suggest(rows: Iterable[Json], present: Policy, entries: dict[str, Json]) -> 
         yield {"Kind": INTENTIONS, "Name": destination} | kept | {"Sources": [*found, {"Name": ANY, "Action": "deny"}]}
 
 
+def _of_permissions(permissions: tuple[Json, ...], flow: Flow, default_allow: bool) -> str:
+    known = [_as_far_as_known(permission, flow) for permission in permissions]
+    request = HttpRequest(flow.method, flow.route if flow.route.startswith("/") else "/")
+
+    def allows(favoured: str) -> bool:
+        those = tuple(one for one, fits in known if fits or (fits is None and one["Action"] == favoured))
+        intentions = [HttpIntention(*flow[1:3], "deny", those)] if those else []
+        return decide_request(*flow[1:3], request, intentions, default_allow).allowed
+
+    if not allows("allow"):
+        return DENIED
+    is_sure = all(fits is not None for _, fits in known) or (flow.route != paths.ODD and allows("deny"))
+    return ALLOWED if is_sure else UNSURE
+
+
+def _kept_permissions(ruling: HttpIntention, rows: list[Json], default_allow: bool) -> list[Json]:
+    """Return an intention's permissions, extended so that the suggested deny of `*` takes none of `rows` from it."""
+    permissions = ruling.all_permissions
+    if not (default_allow and permissions and permissions[-1]["Action"] == "allow"):
+        return list(permissions)
+    flows = (Flow(DESTINATION, *ruling[:2], method=row["Method"], route=row["Route"]) for row in rows)
+    left = [row for row, flow in zip(rows, flows) if _of_permissions(permissions, flow, False) == DENIED]
+    added = _permissions(left) or [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]
+    return [*permissions, *added] if left else list(permissions)
+
+
 def _as_far_as_known(permission: Json, flow: Flow) -> tuple[Json, bool | None]:
     """Remove the conditions of an L7 permission that cannot be evaluated exactly for a recorded flow.
 
@@ -130,7 +148,8 @@ def _as_far_as_known(permission: Json, flow: Flow) -> tuple[Json, bool | None]:
     if "*" in flow.route or not flow.route.startswith("/"):
         for way in {"PathExact", "PathPrefix", "PathRegex"} & match.keys():
             path = plain_path(match.pop(way))
-            rest.append(None if way == "PathRegex" else paths.fits(flow.route, path, is_prefix=way == "PathPrefix"))
+            fits = paths.fits_deny if permission["Action"] == "deny" else paths.fits
+            rest.append(None if way == "PathRegex" else fits(flow.route, path, is_prefix=way == "PathPrefix"))
     if False in rest:
         matches = False
     elif None in rest:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from rostra.acl import intention
 from rostra.acl.claims import PREFLIGHT_HEADERS
-from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
+from rostra.acl.permission import HttpIntention, HttpRequest, decide_request, with_fallback
 from rostra.agent.envoy.supervision.sockets import Ends, parse_address
 from rostra.agent.xds.filters.envoy_extensions import Extensions
 from rostra.agent.xds.filters.open_connections import Chain, decode_chain, protections_of
@@ -244,6 +244,7 @@ class _Rules:
         if not isinstance(winner, HttpIntention):
             return _Denial(cause)
         if chain.is_http and winner.for_origin(origin).has_http_rules:
+            winner = with_fallback(winner, service, inbound.service, inbound.intentions, snapshot.default_allow, origin)
             rules = winner._replace(peer=""), origin.default(snapshot.default_allow)
             return _Denial(cause, rules=_RequestRules(*rules, hash(repr(rules))))
         return _Denial(cause, math.inf if winner.drain_ms == intention.KEEP else winner.drain_ms / 1000)
@@ -261,7 +262,7 @@ def _may_allow(rules: _RequestRules, method: str, path: str, jwt: str) -> bool:
     winner = rules.winner
     tokens = _tokens_in(jwt)
     permissions = []
-    for one in winner.permissions:
+    for one in winner.all_permissions:
         known = one | {"HTTP": {key: test for key, test in one["HTTP"].items() if key != "Header"}}
         if tokens is None:
             known.pop("JWT", None)
@@ -269,7 +270,7 @@ def _may_allow(rules: _RequestRules, method: str, path: str, jwt: str) -> bool:
             permissions.append(known)
     otherwise = "allow" if rules.default_allow or not winner.permissions else "deny"
     permissions.append({"Action": otherwise, "HTTP": {}})
-    winner = winner._replace(permissions=tuple(permissions), jwt={} if tokens is None else winner.jwt)
+    winner = winner._replace(permissions=tuple(permissions), jwt={} if tokens is None else winner.jwt, fallback=None)
     request = HttpRequest(method, path, dict.fromkeys(PREFLIGHT_HEADERS, ("unknown",)), tokens or {})
     return decide_request(winner.source, winner.destination, request, [winner], rules.default_allow).allowed
 

@@ -212,7 +212,7 @@ SOURCE = Table(
     Field(
         "Permissions",
         Many(_PERMISSION, "Permissions[{}]."),
-        "L7 rules. The first match applies, or else the default policy, which is deny for peers.",
+        "L7 rules. The first match applies, or else [a wider deny or the default](intentions.md#unmatched-requests).",
         support=_OF_REQUESTS,
     ),
     Subfield(

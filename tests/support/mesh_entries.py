@@ -10,8 +10,8 @@ from rostra.mesh.entries import EntryKey, decode, key_of
 from rostra.mesh.fields import Json
 
 SERVICES = ("a", "b", "c", "d")
-PATHS = ("/", "/x", "/x/", "/x/y", "/z")
-PATTERNS = ("/x/.*", "/[xz]q?", "/x(/y)?", ".*q")
+PATHS = ("/", "/x", "/x/", "/X", "/x/y", "/z")
+PATTERNS = ("/x/.*", "/[xz]q?", "/x(/y)?", ".*q", "^/x/y$", "/[^x]", "/z/")
 #: Tests of the header `x-role`, and its values. test_traffic_policy.py covers repeated headers.
 ROLE_TESTS: tuple[Json, ...] = (
     {"Present": True},
@@ -22,7 +22,7 @@ ROLE_TESTS: tuple[Json, ...] = (
         for any_case in (False, True)
     ),
 )
-ROLES = ("", "a", "A", "ab", "ba", "bAb")
+ROLES = ("", "a", "A", "ab", "ba", "bAb", "b,a", "a, b", "b ,\tA", "b,")
 
 
 def entry(kind: str, name: str, **fields: Any) -> Json:
@@ -65,7 +65,7 @@ def some_intentions(chance: Random) -> dict[EntryKey, Json]:
         if chance.random() < 0.25:  # a plan is exact only without headers and patterns, so most have neither
             test = {"Name": "X-Role", "Invert": chance.random() < 0.3} | chance.choice(ROLE_TESTS)
             http = chance.choice((http, {})) | {"Header": test}
-        return permission(action(), **http, Methods=chance.sample(("GET", "PUT"), chance.randrange(3)))
+        return permission(action(), **http, Methods=chance.sample(("GET", "HEAD", "PUT"), chance.randrange(3)))
 
     found = [entry("service-defaults", name, Protocol="http") for name in SERVICES if chance.random() < 0.7]
     for destination in chance.sample((*SERVICES[:3], "*"), chance.randrange(5)):
@@ -81,7 +81,9 @@ def some_intentions(chance: Random) -> dict[EntryKey, Json]:
 
 def some_request(chance: Random) -> HttpRequest:
     headers = {"x-role": [chance.choice(ROLES)]} if chance.random() < 0.8 else {}
-    return HttpRequest(chance.choice(("GET", "PUT", "POST")), chance.choice(PATHS) + chance.choice(("", "q")), headers)
+    path = chance.choice(PATHS) + chance.choice(("", "q"))
+    path = chance.choice((path, path, path.upper(), path.removesuffix("/") + "/"))
+    return HttpRequest(chance.choice(("GET", "HEAD", "PUT", "POST")), path, headers)
 
 
 def some_routing(chance: Random) -> Json:

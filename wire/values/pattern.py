@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -19,8 +20,16 @@ WORK_MAX = 500_000
 #: as matching. `^web-(.*?)-([^-]+)$` has 24 steps and 2 groups. A text of 255 characters takes at most 2 ms.
 _STEPS_MAX = 400
 _GROUPS_MAX = 16
-#: Compiled expressions in the cache. With `_MEMORY_BYTES_MAX`, they take at most 32 MiB.
+#: Compiled expressions in the cache. With `_MEMORY_BYTES_MAX`, they take at most 32 MiB, unless they are derived.
 _CACHED_MAX = 128
+#: How much larger than a client's expression one that is derived from it may be.
+_DERIVED_SCALE = 8
+#: One token of an expression. No token begins inside a quoted literal, an escape, a class or the name of a group.
+TOKEN = re.compile(
+    r"\\Q(?P<quoted>.*?)(?:\\E|\Z)|\\[xpP]\{[^}]*\}|\\[0-7]{3}|\\.|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]])*+\]"
+    r"|\(\?P?<\w+>|.",
+    re.DOTALL,
+)
 
 
 def pattern(text: str) -> Callable[[str], bool]:
@@ -38,6 +47,14 @@ def whole_pattern(text: str) -> Callable[[str], bool]:
     `pattern`.
     """
     return _compiled(text).fullmatch
+
+
+def derived_pattern(text: str) -> Callable[[str], bool]:
+    """Like `whole_pattern`, for an expression that Rostra has made from a valid one, and that may exceed its limits."""
+    try:
+        return whole_pattern(text)
+    except BadRequest:
+        return _compiled(text, _DERIVED_SCALE).fullmatch
 
 
 def may_match_path(text: str) -> bool:
@@ -109,16 +126,16 @@ class _Compiled(NamedTuple):
 
 
 @functools.lru_cache(maxsize=_CACHED_MAX)
-def _compiled(text: str) -> _Compiled:
+def _compiled(text: str, scale: int = 1) -> _Compiled:
     import re2  # takes some milliseconds, which most agents never need
 
-    if len(text) > PATTERN_CHARS_MAX:
+    if len(text) > PATTERN_CHARS_MAX * scale:
         raise BadRequest(f"a regular expression of more than {PATTERN_CHARS_MAX} characters")
-    if text.lower().count("\\p") > _CLASSES_MAX:
+    if text.lower().count("\\p") > _CLASSES_MAX * scale:
         raise BadRequest(f"a regular expression with more than {_CLASSES_MAX} classes like \\pL")
     options = re2.Options()
     options.log_errors = False
-    options.max_mem = _MEMORY_BYTES_MAX
+    options.max_mem = _MEMORY_BYTES_MAX * scale
     try:
         regexp = re2.compile(text, options)
     except re2.error as e:

@@ -1,5 +1,6 @@
 -- Joins the lines of each repeated header that a permission tests, and records in dynamic metadata how its single
--- values compare. RBAC then decides. A header with one value is left alone. For Host, its spellings are recorded too.
+-- values compare. RBAC then decides. A header with one value is left alone. The items of a list and the spellings
+-- of Host are recorded too.
 -- The tests come as data, in the filter context that agent/xds/authorization/headers.py builds. acl/headers.py defines the semantics.
 
 jit.off() -- the systemd units forbid memory that is both writable and executable
@@ -30,6 +31,14 @@ local function distinct(values)
     if not seen[value] then seen[value], found[#found + 1] = true, value end
   end
   return found
+end
+
+local function items(joined, separator)
+  local found = {}
+  for item in joined:gmatch("[^" .. separator .. " \t][^" .. separator .. "]*") do
+    found[#found + 1] = item:match("^.*[^ \t]")
+  end
+  return distinct(found)
 end
 
 local function compared(values, context, name)
@@ -65,8 +74,11 @@ local function examine(handle)
   for _, header in ipairs(context:get("headers")) do
     local name, values = header.name, {}
     for i = 1, headers:getNumValues(name) do values[i] = headers:getAtIndex(name, i - 1) end
-    if #values > 1 then headers:replace(name, table.concat(values, header.separator)) end
-    if #values > 0 and header.is_merged then values = split(table.concat(values, ",")) end
+    local joined = table.concat(values, header.separator)
+    if #values > 1 then headers:replace(name, joined) end
+    local listed = header.list_separator and joined:find(header.list_separator, 1, true) and items(joined, header.list_separator)
+    if listed and #listed > 0 then handle:streamInfo():dynamicMetadata():set(NAMESPACE, "items of " .. name, listed) end
+    if #values > 0 and header.is_merged then values = split(joined) end
     if name == ":authority" then
       local spellings = host_spellings(distinct(values), context:get("values_max"))
       handle:streamInfo():dynamicMetadata():set(NAMESPACE, "host spellings", spellings)

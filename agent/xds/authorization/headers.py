@@ -20,6 +20,7 @@ from rostra.mesh.fields import Json
 
 _FILTER = _NAMESPACE = "rostra.headers"
 _IS_SET = {"present_match": True}
+_IS_HEAD = {"header": {"name": ":method", "string_match": {"exact": "HEAD"}}}
 
 
 def http_filter() -> Json:
@@ -43,6 +44,7 @@ def per_route(tests: Iterable[Json]) -> Json:
         "regex_values_max": headers.REGEX_VALUES_MAX,
         "headers": [
             {"name": _in_envoy(name), "separator": headers.separator(name), "is_merged": headers.is_merged(name)}
+            | shapes.some(list_separator=headers.list_separator(name))
             for name in sorted(by_name)
         ],
     } | {f"tests of {_in_envoy(name)}": [*its.values()] for name, its in by_name.items() if its}
@@ -58,8 +60,9 @@ def rule(test: Json, is_deny: bool) -> Json:
     if headers.compares_values(test) and headers.needs_every_value(test, is_deny):
         found = all_of([found, _every_value(test)])
     elif headers.compares_values(test):
-        found = any_of([found, _some_value(test), *_some_spelling(test)])
-    return negated(found) if "Invert" in test else found
+        found = any_of([found, _some_value(test), _some_part(test)])
+    found = negated(found) if "Invert" in test else found
+    return any_of([found, _IS_HEAD]) if is_deny and headers.covers_head(test) else found
 
 
 def has_too_many_values(name: str) -> Json:
@@ -75,12 +78,12 @@ def _some_value(test: Json) -> Json:
     return any_of([_recorded(test["Name"], ["matched", one["id"]], _IS_SET) for one in _comparisons(test)])
 
 
-def _some_spelling(test: Json) -> list[Json]:
-    """Return a rule that matches if a spelling of the request's host passes the test, or [] for another header."""
-    if not (of_host := headers.host_test(test)):
-        return []
-    matcher = {"string_match": shapes.value_test(of_host)["string_match"]}
-    return [metadata(_NAMESPACE, ["host spellings"], {"list_match": {"one_of": matcher}})]
+def _some_part(test: Json) -> Json:
+    """Return a rule that matches if an item of the header's list, or a spelling of the host, passes the test."""
+    of_host = headers.host_test(test)
+    key = "host spellings" if of_host else f"items of {headers.canonical_name(test['Name'])}"
+    matcher = {"string_match": shapes.value_test(of_host or test)["string_match"]}
+    return metadata(_NAMESPACE, [key], {"list_match": {"one_of": matcher}})
 
 
 def _every_value(test: Json) -> Json:

@@ -3,9 +3,9 @@
 The decisions must agree with those of the package `acl`. Every RBAC policy is a deny policy, and the name of the
 matching policy is reported to the denied caller.
 
-Envoy checks a request's path as the application receives it, with `.` and `..` segments resolved. Applications may
-still interpret that path in different ways. A deny therefore applies if any interpretation matches, and an allow only
-if every interpretation does. headers.py treats repeated headers in the same way.
+Envoy checks a request's path as the application receives it, usually with `.` and `..` segments resolved. Applications
+may still interpret that path in different ways. A deny therefore applies if any interpretation matches, and an allow
+only if every interpretation does. headers.py treats repeated headers in the same way.
 
 Without linked sites, a principal is the end of a SPIFFE ID, because the handshake accepts only one trust domain. With
 linked sites, each principal also names its trust domain, and any other trust domain is denied.
@@ -19,10 +19,11 @@ from itertools import groupby
 from os.path import commonprefix
 from urllib.parse import quote
 
+from rostra.acl.equivalents import cases, denied_expression, denied_methods
 from rostra.acl.headers import compared_names
 from rostra.acl.identity import ServiceIdentity
 from rostra.acl.intention import ANY, HERE, Origin, applies, decide, qualified, split_source
-from rostra.acl.permission import HttpIntention, plain_path
+from rostra.acl.permission import HttpIntention, plain_path, reads_path, with_fallback
 from rostra.agent.xds import shapes, spellings
 from rostra.agent.xds.authorization import headers, jwt_reasons, jwt_rules, preflights
 from rostra.agent.xds.authorization.rules import (
@@ -69,7 +70,7 @@ ANY_PATH = (
 _ODD = r"\C*(?:[;#\\]|//|/\./|%(?:00|2[13-9a-fA-F]|3[0-9abdfABDF]|[46][[:xdigit:]]|[57][0-9acefACEF]))\C*|\C*/\."
 
 
-def winners(inbound: Inbound, origin: Origin = HERE) -> dict[str, HttpIntention | None]:
+def winners(own: Own, inbound: Inbound, origin: Origin = HERE) -> dict[str, HttpIntention | None]:
     """Map each source service that an intention names to the highest-precedence intention that applies to that source.
 
     The key `*` stands for all other sources. A value of None means that no intention matches, so the default policy
@@ -79,11 +80,15 @@ def winners(inbound: Inbound, origin: Origin = HERE) -> dict[str, HttpIntention 
     for one in inbound.intentions:
         if applies(one, origin) and (one.source == ANY or can_be_service(one.source)):
             by_source.setdefault(one.source, []).append(one)
-    found = {
-        name: decide(name, inbound.service, own + by_source[ANY], False, origin).winner
-        for name, own in sorted(by_source.items())
-    }
-    return {name: one.for_origin(origin) if isinstance(one, HttpIntention) else None for name, one in found.items()}
+
+    def winner(name: str) -> HttpIntention | None:
+        fitting = by_source[name] + by_source[ANY]
+        one = decide(name, inbound.service, fitting, False, origin).winner
+        if not isinstance(one, HttpIntention):
+            return None
+        return with_fallback(one, name, inbound.service, fitting, own.default_allow, origin)
+
+    return {name: winner(name) for name in sorted(by_source)}
 
 
 def source_suffix(service: str) -> str:
@@ -160,18 +165,26 @@ def of_requests(compiled: Compiled, inbound: Inbound) -> Json:
     pairs = 0
     safe = "*:/" if inbound.sites else "*"
     for source, who, one, default in _sources(compiled.own, inbound):
-        actions = [permission["Action"] for permission in one.permissions] if one else []
-        pairs += (cost := actions.count("allow") * actions.count("deny"))
+        pairs += (cost := _pairs(one.permissions) if one else 0)
         if cost and pairs > _PAIRS_MAX:
             text = f"{source} is denied: the permissions have over {_PAIRS_MAX} pairs of allow and deny"
             compiled.problems.append(Problem(text, REFUSES_SOME))
             policies.append((f"{quote(source, safe)}: too many permissions", who, ALL))
             continue
-        site = split_source(source)[0]
+        if one and one.fallback and one.fallback.permissions:
+            pairs += len(one.fallback.all_permissions) + _pairs(one.fallback.all_permissions)
+            if pairs > _PAIRS_MAX:
+                text = (
+                    f"{source} is denied all that it is not explicitly allowed: the intentions are too many to combine"
+                )
+                compiled.problems.append(Problem(text, REFUSES_SOME))
+                one = one._replace(fallback=one.fallback._replace(permissions=(), fallback=None))
+        site, service = split_source(source)
         title = "the site is not admitted" if source == _OTHER_SITES else "no intention: the default"
         if one is not None:
             title = f"{qualified(one.peer, quote(one.source, '*'))} => {quote(one.destination, '*')}"
-        if site and (one is None or not one.peer):  # policies need distinct names
+        has_own_fallback = one is not None and one.source != service
+        if has_own_fallback or (site and (one is None or not one.peer)):  # policies need distinct names
             title += f" (from {quote(source, safe)})"
         policies += [(title + why, who, what) for why, what in _denials(default, one)]
         demands += _demands(title, one) if one else ()
@@ -190,15 +203,35 @@ def denying(policies: Iterable[tuple[str, Json, Json]]) -> Json:
     return per_route("filters.http.rbac.v3.RBACPerRoute", rbac=protective(shadow_rules=deny_policies(policies)))
 
 
-def may_fit(match: Json) -> str:
+def may_fit(match: Json, *, is_deny: bool = False) -> str:
     """Return a regular expression for every path that an application might interpret as a path of `match`.
 
-    For a `PathRegex`, this covers every path that begins with the pattern's literal prefix.
+    For a `PathRegex`, this covers every path that begins with the pattern's literal prefix. With `is_deny`, the case of
+    letters and a trailing slash make no difference either.
     """
+    written = match.get("PathExact") or match.get("PathPrefix") or literal_prefix(match["PathRegex"])
+    path = plain_path(written, "surrogateescape")
+    whole = _spellings(path, True, any_case=is_deny)
+    stem = _spellings(path.removesuffix("/"), True, any_case=is_deny)
+    slash = _spellings("/", True)
     if "PathExact" in match:
-        path = match["PathExact"]
-        return _spellings(path, True) + f"{_DOT}?" * plain_path(path).endswith("/") + _CUT
-    return _spellings(match.get("PathPrefix") or literal_prefix(match["PathRegex"]), True) + r"\C*"
+        return (f"{stem}(?:{slash}{_DOT}?)?" if is_deny else whole + f"{_DOT}?" * path.endswith("/")) + _CUT
+    return rf"{stem}(?:{slash}\C*|{_CUT})" if is_deny and path.endswith("/") else rf"{whole}\C*"
+
+
+def denied_match(match: Json) -> Json:
+    """Return an HTTP match for routes, with the paths and methods that a deny of `match` covers."""
+    found = {name: value for name, value in match.items() if not name.startswith("Path")}
+    if "PathRegex" in match:
+        found["PathRegex"] = denied_expression(match["PathRegex"])
+    elif reads_path(match):
+        found["PathRegex"] = may_fit(match, is_deny=True)
+    return found | shapes.some(Methods=denied_methods(match.get("Methods", ())))
+
+
+def _pairs(permissions: tuple[Json, ...]) -> int:
+    actions = [permission["Action"] for permission in permissions]
+    return actions.count("allow") * actions.count("deny")
 
 
 def _connects(default_allow: bool, one: HttpIntention | None) -> bool:
@@ -218,7 +251,7 @@ def _passes(own: Own, inbound: Inbound, origin: Origin) -> dict[str, bool]:
             return _connects(default_allow, one)
         return default_allow or not one.permissions or any(p["Action"] == "allow" for p in one.permissions)
 
-    return {name: may_pass(one) for name, one in winners(inbound, origin).items()}
+    return {name: may_pass(one) for name, one in winners(own, inbound, origin).items()}
 
 
 def _sources(own: Own, inbound: Inbound) -> Iterator[tuple[str, Json, HttpIntention | None, bool]]:
@@ -231,7 +264,7 @@ def _sources(own: Own, inbound: Inbound) -> Iterator[tuple[str, Json, HttpIntent
         origin = _origin(inbound, site)
         domain = _of_domain(site.trust_domain if site else own.trust_domain)
         domains.append(domain)
-        for name, who, one in _of_site(winners(inbound, origin)):
+        for name, who, one in _of_site(winners(own, inbound, origin)):
             principal = {"and_ids": {"ids": [domain, who]}} if inbound.sites else who
             yield qualified(origin.site, name), principal, one, origin.default(own.default_allow)
     if inbound.sites:
@@ -263,7 +296,7 @@ def _denials(default_allow: bool, one: HttpIntention | None) -> Iterator[tuple[s
         return
     if one.jwt:
         yield ": JWT", negated(jwt_rules.meets(one.jwt))
-    if any(name.startswith("Path") for permission in one.permissions for name in permission["HTTP"]):
+    if any(reads_path(permission["HTTP"]) for permission in one.permissions):
         yield ": Path is ambiguous", _path(ANY_PATH)
     for name in compared_names(one.permissions):
         yield f": header {quote(name)} has too many values", headers.has_too_many_values(name)
@@ -275,6 +308,8 @@ def _denials(default_allow: bool, one: HttpIntention | None) -> Iterator[tuple[s
             yield f": Permissions[{i}]", all_of([_fits(permission), *allowed])
     if one.permissions and not default_allow:
         yield ": no permission fits", all_of(allowed)
+    elif one.fallback and (denied := [what for _, what in _denials(default_allow, one.fallback)]):
+        yield ": no permission fits", all_of([*allowed, any_of(denied)])
 
 
 def _demands(title: str, one: HttpIntention) -> Iterator[jwt_reasons.Demand]:
@@ -295,29 +330,45 @@ def _demands(title: str, one: HttpIntention) -> Iterator[jwt_reasons.Demand]:
 def _fits(permission: Json) -> Json:
     match = permission["HTTP"]
     is_deny = permission["Action"] == "deny"
-    rules = [{"header": test} for test in shapes.header_tests({"Methods": match.get("Methods", ())})]
-    if path := match.get("PathExact") or match.get("PathPrefix"):
-        surely = _spellings(path, False) + r"\C*" * ("PathPrefix" in match)
-        rules.append(_path(may_fit(match) if is_deny else surely))
-    if (pattern := spellings.in_expression(match.get("PathRegex", ""))) and is_deny:
-        rules.append(any_of([_path(pattern), all_of([_path(may_fit(match)), _path(rf"{_ODD}|\C*%\C*")])]))
-    elif pattern:
-        rules += [_path(pattern), negated(_path(_ODD))]
+    methods = match.get("Methods", ())
+    if is_deny and methods:  # HTTP/2 can carry a method in lower case, which Django and Flask accept
+        methods = (f"(?i:{'|'.join(denied_methods(methods))})",)
+    rules = [{"header": test} for test in shapes.header_tests({"Methods": methods})]
+    if reads_path(match):
+        rules += [_denied_paths(match)] if is_deny else _allowed_paths(match)
     rules += [headers.rule(test, is_deny) for test in match.get("Header", ())]
     return all_of([*rules, jwt_rules.meets(permission["JWT"])] if "JWT" in permission else rules)
 
 
-def _spellings(path: str, is_wide: bool) -> str:
-    """Return a regular expression for all paths that `plain_path` normalizes as it does `path`.
+def _denied_paths(match: Json) -> Json:
+    literal = _path(may_fit(match, is_deny=True))
+    if "PathRegex" not in match:
+        return literal
+    expression = spellings.in_expression(denied_expression(match["PathRegex"]))
+    return any_of([_path(expression), all_of([literal, _path(rf"{_ODD}|\C*%\C*")])])
+
+
+def _allowed_paths(match: Json) -> list[Json]:
+    if "PathRegex" in match:
+        return [_path(spellings.in_expression(match["PathRegex"])), negated(_path(_ODD))]
+    path = plain_path(match.get("PathExact") or match["PathPrefix"], "surrogateescape")
+    return [_path(_spellings(path, False) + r"\C*" * ("PathPrefix" in match))]
+
+
+def _spellings(path: str, is_wide: bool, *, any_case: bool = False) -> str:
+    """Return a regular expression for all paths that `plain_path` normalizes to `path`.
 
     `is_wide` also allows a `;` parameter in each segment, which Java servers drop, and partly encoded characters.
     """
     end = _PARAMETERS * is_wide + _SLASH
 
     def of(char: str) -> str:
-        return f"{end}(?:{_DOT}?{end})*" if char == "/" else spellings.of_character(char, may_mix=is_wide)
+        if char == "/":
+            return f"{end}(?:{_DOT}?{end})*"
+        ways = [spellings.of_character(one, may_mix=is_wide) for one in (cases(char) if any_case else [char])]
+        return ways[0] if len(ways) == 1 else f"(?:{'|'.join(ways)})"
 
-    return "".join(map(of, plain_path(path, "surrogateescape")))
+    return "".join(map(of, path))
 
 
 def _none_of(words: list[str]) -> str:

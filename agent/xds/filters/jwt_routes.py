@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rostra.acl.intention import ANY, HERE
-from rostra.acl.permission import HttpIntention
+from rostra.acl.permission import HttpIntention, reads_path
 from rostra.agent.xds import shapes
 from rostra.agent.xds.authorization import rbac
 from rostra.agent.xds.authorization.rules import ALL
@@ -59,7 +59,7 @@ def _of_service(own: Own, inbound: Inbound) -> Iterator[_Rule]:
     """Yield the rules of all callers. The first rule that matches a request applies."""
     origins = {site.trust_domain: inbound.origin(site.trust_domain) for site in rbac.admitted_sites(own, inbound)}
     for trust_domain, origin in ({own.trust_domain: HERE} | origins).items():
-        by_caller = {name: _of_intention(one) for name, one in rbac.winners(inbound, origin).items()}
+        by_caller = {name: _of_intention(one) for name, one in rbac.winners(own, inbound, origin).items()}
         of_others = by_caller.pop(ANY)
         alike: dict[str, list[str]] = {}
         for name, rules in by_caller.items():
@@ -84,11 +84,13 @@ def _of_intention(intention: HttpIntention | None) -> list[_Rule]:
     general = [intention.jwt] if intention and intention.jwt else []
     rules = [_Rule([], general)]
     later: list[Json] = []
-    for permission in reversed(intention.permissions if intention else ()):
+    for permission in reversed(intention.all_permissions if intention else ()):
         match = permission["HTTP"]
+        if permission["Action"] == "deny":
+            match = rbac.denied_match(match)
         if "JWT" in permission:
             later = [permission["JWT"], *later]  # with another provider's token, a later permission may match
-            path = {"PathRegex": rbac.may_fit(match)} if "PathExact" in match or "PathPrefix" in match else match
+            path = {"PathRegex": rbac.may_fit(match)} if reads_path(match) and "PathRegex" not in match else match
             rules.append(_Rule([shapes.path_test(path), *shapes.header_tests(match)], general + later))
         elif later:
             rules.append(_Rule([shapes.path_test(match), *shapes.header_tests(match)], general))

@@ -24,24 +24,27 @@ from rostra.cli.entry_files import (
     read_snapshot,
 )
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.findings import Finding, report
+from rostra.cli.findings import NOTE, Finding, report
 from rostra.cli.intention_owners import setting_of
 from rostra.cli.jwt_check import Judgement, judge
 from rostra.cli.outage import without_servers
 from rostra.cli.output import note, paint, say, warn
-from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of
+from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of, title
 from rostra.mesh.explain import explain_call
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions_among
 from rostra.mesh.kinds.intentions import providers_of
-from rostra.mesh.lint import ONLY_TCP, remarks_among
+from rostra.mesh.lint import HARMLESS, ONLY_TCP, remarks, remarks_among
 from rostra.mesh.plan import Policy, plan
+from rostra.mesh.stricter_results import stricter_results
 from rostra.runtime.parsing.inputs import read_secret
 
 WITHOUT_SERVERS = (
     "without servers, `rostra mesh check SRC DST` on a host of SRC tests the call,"
     " and `rostra recover report` on a host of DST lists the intentions that it applies"
 )
+_DECIDING_KINDS = (INTENTIONS, "service-defaults", GLOBAL[0])
+_STRICTER = "stricter"
 
 # -- explain ----------------------------------------------------------------------------------------------------------
 
@@ -154,6 +157,8 @@ def default_allows(client: Client) -> bool:
 
 
 def _lint(call: Call) -> int:
+    if not call.args:
+        return _lint_cluster(call)
     files = read_files(call.args)
     found = [Finding("invalid", what, where, "error") for where, what in files.faults]
     found += [Finding("skipped-file", what, where, "error") for where, what in files.skipped]
@@ -164,7 +169,34 @@ def _lint(call: Call) -> int:
         default_allow = call["default"] == "allow" if call["default"] else None
         for entry, remark in remarks_among(files.entries, default_allow):
             found.append(Finding(remark.rule, str(remark), files.written[key_of(entry)].where(remark.path)))
+        for one in stricter_results(files.entries, default_allow):
+            found.append(Finding(_STRICTER, one.message, files.written[one.key].where(one.path), NOTE))
     return report(found, call["format"], "rostra intention lint", f"No findings in {len(files.written)} entries")
+
+
+def _lint_cluster(call: Call) -> int:
+    with failing("Error reading the entries of the cluster"):
+        entries, _ = read_cluster(call.client, _DECIDING_KINDS)
+        default_allow = call["default"] == "allow" if call["default"] else default_allows(call.client)
+        origins = federated_origins(call.client)
+    if call.client.was_filtered:
+        warn("the token may not read all intentions, so some were not checked")
+    stored = [entry for key, entry in sorted(entries.items()) if key[0] == INTENTIONS]
+    found = [
+        Finding(remark.rule, str(remark), title(entry))
+        for entry in stored
+        for remark in remarks(entry, entries.get, default_allow, origins)
+        if remark.rule != HARMLESS
+    ]
+    for one in stricter_results(entries, default_allow, origins):
+        found.append(Finding(_STRICTER, one.message, title(entries[one.key]), NOTE))
+    return report(found, call["format"], "rostra intention lint", f"No findings in {len(stored)} entries")
+
+
+def stricter_in_cluster(client: Client) -> Iterator[str]:
+    """Yield a line for each stored intention that denies requests which 0.7 allows. Raises Failed."""
+    entries, _ = read_cluster(client, _DECIDING_KINDS)
+    return (one.message for one in stricter_results(entries, default_allows(client), federated_origins(client)))
 
 
 def _plan(call: Call) -> int:
@@ -183,7 +215,7 @@ def _plan(call: Call) -> int:
         after = _applied(call, files, before, Setting(default_allow))
     else:
         with failing("Error reading the entries of the cluster"):
-            before, _ = read_cluster(call.client, (INTENTIONS, "service-defaults", GLOBAL[0]))
+            before, _ = read_cluster(call.client, _DECIDING_KINDS)
             default_allow = default_allow if call["default"] else default_allows(call.client)
             denies = _local_denies(call.client.get(path("connect", "intentions")))
             origins = federated_origins(call.client)
@@ -227,15 +259,21 @@ COMMANDS = {
         example="rostra intention explain web api -method=POST -path=/orders",
     ),
     "lint": Command(
-        "intention lint [options] FILE|DIR...",
+        "intention lint [options] [FILE|DIR...]",
         "Check configuration entries for invalid, unreachable or overly broad rules",
         _lint,
         (
-            Flag("default", "The cluster's default intention policy. Default: unknown.", values=("allow", "deny")),
+            Flag(
+                "default",
+                "The cluster's default intention policy. Default: unknown for files.",
+                values=("allow", "deny"),
+            ),
             findings.FORMAT,
         ),
-        text="Needs no cluster: the files are treated as the complete set of entries. Exit status: 0 no"
-        " findings, 2 warnings, 1 errors.",
+        http_flags="server",
+        text="Files need no cluster, and are treated as the complete set of entries. Without files, the cluster's"
+        " intentions are checked. Notes name the intentions that deny more than in Consul or Rostra 0.7."
+        " Exit status: 0 no findings or only notes, 2 warnings, 1 errors.",
         max_args=None,
         example="rostra intention lint mesh/ -default=deny",
     ),

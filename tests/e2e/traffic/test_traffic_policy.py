@@ -119,7 +119,8 @@ def test_path_is_denied_if_any_interpretation_is_denied(guarded: Guarded, action
     chance = Random(1)
     pieces = PIECES.split()
     odd = [
-        chance.choice(("/", "/admin", "/admin/", "/admin/keys")) + "".join(chance.choices(pieces, k=1 + i % 5))
+        chance.choice(("/", "/admin", "/admin/", "/admin/keys", "/ADMIN", "/Admin/KEYS"))
+        + "".join(chance.choices(pieces, k=1 + i % 5))
         for i in range(300)
     ]
     harmless = ["/shop/a%2Fb;v=1", "//shop/100%25"] if action == "deny" else ["/admin/keys", "/admin/keys?a=/../"]
@@ -156,7 +157,8 @@ VALUE_TESTS = [
     {"Regex": "[^z]*root[^z]*"},
 ]
 HEADER_LINES = [
-    *([], [""], ["root"], ["ROOT"], ["a"], ["a,root"], ["root,a"], ["a, root"], ["root,"]),
+    *([], [""], ["root"], ["ROOT"], ["a"], ["a,root"], ["root,a"], ["a, root"], ["root,"], ["a;root"]),
+    *(["a ,\troot , b"], [",, ,"], ["a, b", "c, ROOT"], [",".join(map(str, range(99))) + ", root"]),
     *(["a", "root"], ["root", "a"], ["a", "root", "b"], ["root", "root"], ["a", "ROOT"], ["a", "b"], ["", "root"]),
     *(["root."], ["Root.:080"], ["root:"], ["root:81"], ["a", "root:80"], ["[::1]:0"], ["a@root.."], ["@."]),
     *(["rooted", "roots"], ["uproot", "root"], ["b", "a,root"], ["root", "x" * 4000]),
@@ -174,7 +176,7 @@ def test_envoy_and_explain_agree_on_repeated_headers_and_commas(guarded: Guarded
     each = [permission(action, PathExact=f"/{i}", Header=[test]) for i, test in enumerate(tests)]
     rules = guarded.permit(*each, rest)
     differences = []
-    cases = [lines for lines in HEADER_LINES if name != "host" or (lines and all(lines) and " " not in lines[0])]
+    cases = [lines for lines in HEADER_LINES if name != "host" or (lines and all(lines) and " " not in "".join(lines))]
     with guarded.connect() as connection:
         connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for (i, test), lines in product(enumerate(tests), cases):

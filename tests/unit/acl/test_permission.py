@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from rostra.acl.intention import Origin
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request
 from tests.support.acl.path_evasions import EVASIONS
 from tests.support.mesh_entries import permission
@@ -78,11 +79,13 @@ def test_a_repeated_header_neither_passes_a_deny_nor_earns_an_allow() -> None:
     ("name", "value", "is_one_value"),
     [("role", "dev,ops", True), ("user-agent", "dev,ops", False), ("user-agent", "dev, ops", True)],
 )
-def test_a_comma_separates_values_only_in_headers_that_envoy_merges(name: str, value: str, is_one_value: bool) -> None:
+def test_a_comma_separates_values_for_an_allow_only_in_headers_that_envoy_merges(
+    name: str, value: str, is_one_value: bool
+) -> None:
     headers = {name: [value]}
     assert allows(permission("allow", Header=[{"Name": name, "Contains": "ops"}]), headers=headers) == is_one_value
     deny = permission("deny", Header=[{"Name": name, "Exact": "dev"}])
-    assert allows(deny, default=True, headers=headers) == is_one_value
+    assert not allows(deny, default=True, headers=headers)
 
 
 @pytest.mark.parametrize(("test", "most"), [({"Prefix": "v"}, 32), ({"Regex": "v.*"}, 4)])
@@ -126,3 +129,95 @@ def test_no_spelling_of_a_host_passes_its_deny(test: Any) -> None:
         assert allows(deny, default=True, headers={"host": [host]}) == (host == "db.tests")
         assert allows(allow_others, headers={"host": [host]}) == (host == "db.tests")
         assert not allows(permission("allow", Header=[{"Name": "Host", **test}]), headers={"host": [host]})
+
+
+@pytest.mark.parametrize(
+    ("match", "same", "other"),
+    [
+        ({"PathExact": "/secret"}, "/secret/ /SECRET /Secret// /%53ecret/;a", "/secrets /secret/a /secret.json"),
+        ({"PathExact": "/secret/"}, "/secret /SECRET/", "/secret/a"),
+        ({"PathPrefix": "/admin"}, "/Admin/users /ADMINS", "/admi /x/admin"),
+        ({"PathPrefix": "/admin/"}, "/admin /ADMIN /aDmin/a", "/admins"),
+        ({"PathPrefix": "/café"}, "/CAF%C3%89", "/cafe"),
+        ({"PathRegex": "^/users/[a-f]+$"}, "/Users/a /users/A /users/a/", "/users /users/ /users/a/b /users/g"),
+        ({"PathRegex": "/admin/.*"}, "/admin /ADMIN/a", "/admins"),
+        ({"PathRegex": "/admin/.+"}, "/ADMIN/a", "/admin /admin/"),
+        ({"PathRegex": r"\Q/a.b/"}, "/A.b", "/axb"),
+        ({"PathRegex": "/a/[^a-z]+"}, "/A/B", "/a/b"),
+        ({"PathRegex": "(?P<all>" + "/a" * 600 + ")|/b"}, "/B/", "/c"),
+    ],
+)
+def test_deny_ignores_case_and_trailing_slash_but_allow_does_not(match: Any, same: str, other: str) -> None:
+    for path in same.split():
+        assert not allows(permission("deny", **match), default=True, path=path), path
+        assert not allows(permission("allow", **match), path=path), path
+    for path in other.split():
+        assert allows(permission("deny", **match), default=True, path=path), path
+
+
+def test_earlier_allow_keeps_its_request_open() -> None:
+    rules = permission("allow", PathExact="/Admin"), permission("deny", PathPrefix="/admin")
+    assert [path for path in ("/Admin", "/Admin/", "/ADMIN") if allows(*rules, default=True, path=path)] == ["/Admin"]
+
+
+@pytest.mark.parametrize("match", [{"Methods": ["GET"]}, {"Header": [{"Name": ":method", "Exact": "GET"}]}])
+def test_deny_of_get_covers_head_but_allow_does_not(match: Any) -> None:
+    assert not allows(permission("deny", **match), default=True, method="HEAD")
+    assert allows(permission("deny", **match), default=True, method="POST")
+    assert not allows(permission("allow", **match), method="HEAD")
+    assert allows(permission("deny", Methods=["HEAD"]), default=True, method="GET")
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "has_item"),
+    [
+        *(("role", value, True) for value in ("guest,root", "root ,\tguest", ",root")),
+        *(("role", value, False) for value in ("guest root", "guest;root", "guest,roots")),
+        ("cookie", "guest; root", True),
+        ("cookie", "guest,root", False),
+    ],
+)
+def test_deny_matches_an_item_of_a_list_but_allow_does_not(name: str, value: str, has_item: bool) -> None:
+    test = {"Name": name, "Exact": "root"}
+    headers = {name: [value]}
+    assert allows(permission("deny", Header=[test]), default=True, headers=headers) != has_item
+    assert allows(permission("allow", Header=[test | {"Invert": True}]), headers=headers) != has_item
+    assert not allows(permission("allow", Header=[test]), headers=headers)
+
+
+PUBLIC = permission("allow", PathExact="/public")
+SECRET = permission("deny", PathExact="/secret")
+
+
+@pytest.mark.parametrize(
+    ("permissions", "lower", "allowed"),
+    [
+        *(([PUBLIC], [(*pair, "deny")], "/public") for pair in (("*", "db"), ("web", "*"), ("*", "*"))),
+        ([SECRET, PUBLIC], [("*", "*", "deny")], "/public"),
+        ([PUBLIC], [("*", "db", "deny", (SECRET,)), ("*", "*", "deny")], "/public /other"),
+        (
+            [PUBLIC],
+            [("*", "db", "deny", (permission("allow", PathExact="/other"),)), ("*", "*", "deny")],
+            "/public /other",
+        ),
+        ([PUBLIC], [("*", "db", "allow"), ("*", "*", "deny")], "/public /secret /other"),
+        ([PUBLIC], [("cron", "*", "deny")], "/public /secret /other"),
+        ([PUBLIC, SECRET], [("*", "*", "deny")], "/public /other"),
+        ([SECRET], [], "/public /other"),
+    ],
+)
+def test_list_that_ends_with_an_allow_cancels_no_deny(permissions: Any, lower: Any, allowed: str) -> None:
+    rules = [HttpIntention("web", "db", "deny", tuple(permissions)), *(HttpIntention(*one) for one in lower)]
+
+    def passing(default: bool) -> list[str]:
+        paths = ("/public", "/secret", "/other")
+        return [path for path in paths if decide_request("web", "db", HttpRequest(path=path), rules, default).allowed]
+
+    assert passing(True) == allowed.split()
+    assert passing(False) == ["/public"] * (PUBLIC in permissions)
+
+
+def test_allow_for_a_linked_datacenter_cancels_no_deny() -> None:
+    rules = [HttpIntention("web", "db", "deny", (PUBLIC,), peer="east"), HttpIntention("web", "db", "deny")]
+    assert decide_request("web", "db", HttpRequest(path="/public"), rules, True, Origin("east")).allowed
+    assert not decide_request("web", "db", HttpRequest(path="/other"), rules, True, Origin("east")).allowed

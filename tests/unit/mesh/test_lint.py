@@ -74,10 +74,11 @@ ADMIN = permission("deny", PathPrefix="/admin")
 @pytest.mark.parametrize(
     ("permissions", "other", "found_by_default"),
     [
-        ([HEALTH], intentions("*", any="deny"), {True: True, None: True, False: False}),
+        ([HEALTH], intentions("*", any="deny"), {True: False, None: False, False: False}),
         ([HEALTH], intentions("db", any="deny"), {True: True, None: False, False: False}),
         ([ADMIN], intentions("db", any="deny"), {True: False, None: False}),
-        ([ADMIN, HEALTH], intentions("*", web="deny"), {True: True, None: True, False: False}),
+        ([ADMIN, HEALTH], intentions("*", web="deny"), {True: False, None: False, False: False}),
+        ([HEALTH, ADMIN], intentions("*", web="deny"), {True: True, None: True, False: False}),
         ([ADMIN], intentions("*", web="allow", any="deny"), {True: False, None: False}),
         ([HEALTH, permission("deny", PathPrefix="/")], intentions("*", any="deny"), {True: False, None: False}),
     ],
@@ -100,6 +101,22 @@ def test_permissions_that_leave_other_requests_to_a_default_of_allow_are_reporte
 def test_the_finding_names_the_deny_that_permissions_overrule(entries: Any, overruled: str) -> None:
     ((_, remark),) = remarks_among(by_key(all_http(), *entries))
     assert f"{overruled} (deny) does not apply" in remark.message
+
+
+@pytest.mark.parametrize(
+    ("deny", "allow", "is_unreachable"),
+    [
+        ({"PathPrefix": "/admin"}, {"PathExact": "/Admin"}, True),
+        ({"PathExact": "/a"}, {"PathExact": "/a/"}, True),
+        ({"Methods": ["GET"]}, {"Methods": ["HEAD"]}, True),
+        ({"PathExact": "/a"}, {"PathPrefix": "/a/"}, False),
+        ({"PathPrefix": "/a/"}, {"PathPrefix": "/a"}, False),
+    ],
+)
+def test_allow_after_a_deny_of_the_same_requests_is_unreachable(deny: Any, allow: Any, is_unreachable: bool) -> None:
+    rules = [permission("deny", **deny), permission("allow", **allow)]
+    found = remarks_among(by_key(all_http(), intentions("api", web=rules)), False)
+    assert [one.rule for _, one in found] == ["unreachable"] * is_unreachable
 
 
 def test_field_without_effect_is_a_finding_only_if_it_protects() -> None:

@@ -15,7 +15,7 @@ from rostra.mesh.plan import Policy
 from rostra.mesh.replay import UNSURE, judged, suggest
 from tests.support.mesh_entries import all_http, by_key, intentions, permission
 
-SEGMENTS = ("a", "ab", "b", "1", "12", "a-1", "v2")
+SEGMENTS = ("a", "ab", "b", "1", "12", "a-1", "v2", "aB", "A")
 
 
 @pytest.mark.parametrize(
@@ -48,11 +48,12 @@ def test_path_class_verdict_holds_for_each_request() -> None:
     chance = Random(16)
     said = Counter[str]()
     for _ in range(150):
-        own = intentions("api", web=[some_permission(chance) for _ in range(chance.randint(1, 4))])
+        others = chance.choice(("allow", "deny", [some_permission(chance)]))
+        own = intentions("api", web=[some_permission(chance) for _ in range(chance.randint(1, 4))], any=others)
         policy = Policy(by_key(all_http(), own), chance.random() < 0.5)
         for _ in range(40):
             path = some_path(chance, chance.choice((2, 7)), "", "..", "%61")
-            method = chance.choice(("GET", "PUT"))
+            method = chance.choice(("GET", "HEAD", "PUT"))
             request = HttpRequest(method, path, {"x": ["1"] * chance.randrange(2)})
             allowed = decide_request("web", "api", request, policy.fitting("web", "api"), policy.default_allow).allowed
             route = wider(class_of(path)) if class_of(path) != ODD and chance.random() < 0.1 else class_of(path)
@@ -75,3 +76,13 @@ def test_suggestion_allows_observed_calls_and_nothing_denied() -> None:
         {"Name": "web", "Description": "50 calls, the last on 2030-01-31", "Permissions": narrow},
         {"Name": "*", "Action": "deny"},
     ]
+
+
+def test_suggested_deny_of_others_takes_no_recorded_call_from_a_list_of_allows() -> None:
+    named = {"Source": "web", "Destination": "api", "Decision": "allowed", "Method": "GET"}
+    rows = [named | {"Route": route, "Requests": 50, "Last": "2030-01-31T00:00:00Z"} for route in ("/a", "/b")]
+    present = Policy(by_key(all_http(), intentions("api", web=[permission("allow", PathExact="/a")])), True)
+    (found,) = suggest(rows, present, {})
+    after = Policy(by_key(all_http(), found), True)
+    flows = [Flow("destination", "web", "api", method="GET", route=route) for route in ("/a", "/b", "/c")]
+    assert [judged(after, flow)[0] for flow in flows] == ["allowed", "allowed", "denied"]

@@ -106,7 +106,10 @@ export function Permissions({ permissions, error, set }) {
       <button class="quiet" onClick=${() => set(permissions.toSpliced(i, 1))}>Remove</button>
     <//>`);
   return html`
-    <p class="faint">The first permission that matches a request applies. If none matches, the default applies.</p>
+    <p class="faint">
+      The first permission that matches a request applies. If none matches and the last is an allow, a wildcard
+      intention can deny the request. Otherwise the default applies. A deny ignores a path's case and trailing slash.
+    </p>
     ${text === undefined ? html`
       ${form()}
       <div class="row">

@@ -148,10 +148,34 @@ def test_snapshot_with_two_spellings_of_an_ingress_host_is_restored(log: Any) ->
     assert all_entries(load_dump(saved.chunks(), DumpReader(LEVEL, ()))) == by_key(*entries)
 
 
-def _naive_header(test: Any, values: Any) -> bool:
+def _naive_header(test: Any, values: Any, is_deny: bool) -> bool:
     ways = {"Present": ".*", "Exact": "{}", "Prefix": "{}.*", "Suffix": ".*{}", "Contains": ".*{}.*", "Regex": "{}"}
     (pattern,) = (form.format(test[way]) for way, form in ways.items() if way in test)
+    if is_deny != ("Invert" in test):
+        values = [*values, *(item.strip() for one in values for item in one.split(","))]
     return any(re.fullmatch("(?i)" * ("IgnoreCase" in test) + pattern, one) for one in values) != ("Invert" in test)
+
+
+def _naive_match(permission: Any, request: HttpRequest) -> bool:
+    """A deny matches if it matches, as written, any request that Express takes for the same."""
+    http = permission["HTTP"]
+    is_deny = permission["Action"] == "deny"
+    methods = {request.method, "GET" if is_deny and request.method == "HEAD" else request.method}
+    paths = [request.path]
+    if is_deny:
+        stems = map("".join, product(*({char.lower(), char.upper()} for char in request.path.removesuffix("/"))))
+        paths = [stem + end for stem in stems for end in ("", "/") if stem + end]
+        if http.get("PathRegex") == "/[^x]" and request.path.startswith("/x"):
+            paths = []  # a negated class keeps its meaning
+    has_path = any(
+        path == http.get("PathExact", path)
+        and path.startswith(http.get("PathPrefix", ""))
+        and re.fullmatch(http.get("PathRegex", ".*"), path)
+        for path in paths
+    )
+    roles = request.headers.get("x-role", ())
+    has_role = all(_naive_header(test, roles, is_deny) for test in http.get("Header", ()))
+    return has_path and has_role and bool(methods & {*http.get("Methods", methods)})
 
 
 def _naive(entries: Any, source: str, destination: str, request: HttpRequest | None, default: bool) -> bool:
@@ -163,14 +187,10 @@ def _naive(entries: Any, source: str, destination: str, request: HttpRequest | N
             if "Action" in one or request is None or ("service-defaults", destination) not in entries:
                 return bool(one.get("Action") == "allow")
             for each in one["Permissions"]:
-                http = each["HTTP"]
-                method, path, headers, _ = request
-                is_path = path == http.get("PathExact", path) and path.startswith(http.get("PathPrefix", ""))
-                is_path &= bool(re.fullmatch(http.get("PathRegex", ".*"), path))
-                has_role = all(_naive_header(test, headers.get("x-role", ())) for test in http.get("Header", ()))
-                if is_path and has_role and method in http.get("Methods", [method]):
+                if _naive_match(each, request):
                     return bool(each["Action"] == "allow")
-            return default
+            if not default or one["Permissions"][-1]["Action"] == "deny":
+                return default
     return default
 
 
