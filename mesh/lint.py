@@ -18,13 +18,13 @@ from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey, Find, expressions_
 from rostra.mesh.expressions import unicode_feature
 from rostra.mesh.fields import Json, Path, dotted
 from rostra.mesh.jwt_requirements import claims_of, holders
-from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, REQUEST_TIMEOUT_NS, can_be_service
+from rostra.mesh.kinds.parts import HTTP_PROTOCOLS, ROUTE_DEFAULTS, can_be_service
 from rostra.mesh.kinds.routing import HASHING, http_match
 from rostra.mesh.plan import Policy
 from rostra.mesh.proxy_config import warnings
+from rostra.mesh.route_defaults import retry_warnings
 from rostra.mesh.unapplied import unapplied_in
 from rostra.wire.values.ciphers import CIPHERS
-from rostra.wire.values.durations import MILLISECOND, format_duration
 
 ONLY_TCP = "only Envoy inspects requests: on a host without it, sources with Permissions or a JWT are denied"
 #: Each rule is compared with this many preceding rules, and with the first catch-all.
@@ -62,6 +62,8 @@ def remarks(
         yield from _OF_KIND[entry["Kind"]](entry, find)
     yield from _mistyped_names(entry)
     yield from _jwt_rules(entry)
+    for text in retry_warnings(entry.get(ROUTE_DEFAULTS, {})):
+        yield LintWarning("retries", text, (ROUTE_DEFAULTS,))
     for expression, at in expressions_of(entry).items():
         if feature := unicode_feature(expression):
             text = f"Envoy matches bytes, so {feature[:64]} works only for ASCII: list other characters, as in (é|É)"
@@ -246,17 +248,8 @@ def _router(entry: Json, find: Find) -> Iterator[LintWarning]:
     routes = entry.get("Routes", ())
     yield from _unreachable([http_match(route) for route in routes], ("Routes",))
     for i, route in enumerate(routes):
-        to = route.get("Destination", {})
-        at = ("Routes", i, "Destination")
-        retries = to.get("NumRetries", 0)
-        timeout_ns = to.get("RequestTimeout", REQUEST_TIMEOUT_NS)
-        # Envoy pauses for up to 25 ms before the first retry, twice as long before the next, and 250 ms at most.
-        pauses_ns = (sum(25 << n for n in range(min(retries, 4))) + 250 * max(0, retries - 4)) * MILLISECOND
-        if 0 < timeout_ns <= pauses_ns:
-            took = f"{format_duration(pauses_ns)}, but the request times out after {format_duration(timeout_ns)}"
-            yield LintWarning("retries", f"the backoff for {retries} retries can take {took}", at)
-        if retries and not any(name.startswith(("RetryOn", "PerTry")) for name in to):
-            yield LintWarning("retries", "without RetryOn, only requests that reached no instance are retried", at)
+        for text in retry_warnings(route.get("Destination", {})):
+            yield LintWarning("retries", text, ("Routes", i, "Destination"))
 
 
 def _resolver(entry: Json, find: Find) -> Iterator[LintWarning]:
