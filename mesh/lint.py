@@ -187,7 +187,7 @@ def _source(source: Json) -> str:
 
 def _match_of(permission: Json) -> Json:
     """Return all conditions of a permission, with its `Action`."""
-    return permission["HTTP"] | {name: permission[name] for name in ("Action", "JWT") if name in permission}
+    return {**permission["HTTP"], **{name: permission[name] for name in ("Action", "JWT") if name in permission}}
 
 
 def _left_to_default(entry: Json, find: Find, datacenters: Container[str], *, is_known: bool) -> Iterator[LintWarning]:
