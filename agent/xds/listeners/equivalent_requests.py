@@ -20,9 +20,15 @@ def narrowed_to(guarded: Json, later: Json, route: Json) -> Iterator[Json]:
     """Yield copies of a route of the HTTP match `later`, for the requests that are equivalent to one of `guarded`."""
     match = _equivalents(invalid_matches.widened(guarded), later)
     for one in shapes.route_matches(match) if match else ():
-        parameters = [*route["match"].get("query_parameters", ()), *one.get("query_parameters", ())]
-        copy = route | {"match": route["match"] | shapes.some(query_parameters=parameters)}
-        yield shapes.narrowed(copy, shapes.path_test(match), *one.get("headers", ()))
+        own = dict(route["match"])
+        tests = [shapes.path_test(match)]
+        if "safe_regex" in one and "prefix" in own and "prefix_rewrite" not in route.get("route", ()):
+            # As a test of the header `:path`, the expression could also match part of the query.
+            prefix = {"prefix": own.pop("prefix"), "ignore_case": own.pop("case_sensitive", True) is False}
+            tests = [{"name": ":path", "string_match": prefix}]
+            own["safe_regex"] = one["safe_regex"]
+        own |= shapes.some(query_parameters=[*own.get("query_parameters", ()), *one.get("query_parameters", ())])
+        yield shapes.narrowed(route | {"match": own}, *tests, *one.get("headers", ()))
 
 
 def _equivalents(guarded: Json, later: Json) -> Json:
