@@ -16,17 +16,19 @@ from tests.support.processes import Ports, Process, Processes, eventually, new_h
 
 #: An agent that prints its modules and waits for SIGUSR1 before it imports `run.py`.
 PAUSING = """
-import signal, sys
+import signal, sys, time
 from rostra.cli.main import main
 from rostra.runtime.process import stored_sockets
 
 def pause(event, arguments):
     if event == "import" and arguments[0] == "rostra.agent.run":
+        signal.signal(signal.SIGUSR1, lambda *_: resumed.append(True))
         print(*sys.modules, "PAUSED", file=sys.__stderr__, flush=True)
-        signal.sigwait({signal.SIGUSR1})
+        while not resumed:
+            time.sleep(0.01)
 
+resumed = []
 stored_sockets.STARTUP_S = float(sys.argv.pop(1))
-signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
 sys.addaudithook(pause)
 sys.exit(main())
 """
