@@ -1,0 +1,88 @@
+"""boto3 and SeaweedFS, which checks signatures: odd keys work through the mesh as they do directly."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.programs.applications.paths import Paths
+from tests.programs.applications.servers import LOOPBACK, Server
+from tests.programs.isolation import isolated_network
+from tests.programs.site import WAIT_S, needs
+from tests.support.mesh_entries import intentions, permission
+from tests.support.processes import REPO, eventually, free_port, processes, run
+from tests.support.traffic import At, ask, needs_envoy, write
+
+#: Where install.sh puts the server and the client.
+PREFIX = REPO / ".peers" / "s3"
+CLIENT = Path(__file__).with_name("object_store") / "client.py"
+pytestmark = [
+    pytest.mark.programs,
+    pytest.mark.long,
+    needs_envoy,
+    needs(PREFIX / "bin/weed", PREFIX / "python/requirements.txt"),
+]
+
+PATHS = ("sidecars", "api", "ingress", "terminating")
+SECRET = "secret-of-the-test"
+DOTTED = ("d/./rel.txt", "d/a/./b", "d/a/../b")
+KEYS = ("plain", *DOTTED, "a//b", "a/..;x/b", "a\\b", "100%25 +~{x}|é?#", "a%2Fb")
+IDENTITIES = [
+    {"name": "tester", "credentials": [{"accessKey": "tester", "secretKey": SECRET}], "actions": ["Admin"]},
+    {"name": "anonymous", "actions": ["List"]},
+]
+
+
+def outcomes(at: At, *keys: str, secret: str = SECRET) -> dict[str, str]:
+    """Run the client without the caller's environment, and so without any credentials or settings of AWS."""
+    env = {"AWS_EC2_METADATA_DISABLED": "true", "HOME": str(CLIENT.parent), "LC_ALL": "C.UTF-8"}
+    argv = [PREFIX / "python/bin/python", CLIENT, f"http://{at[0]}:{at[1]}", secret, *keys]
+    done = run(argv, env=env, timeout_s=WAIT_S)
+    assert done.status == 0, done.err
+    return dict(json.loads(done.out))
+
+
+@pytest.fixture(scope="module")
+def paths() -> Iterator[Paths]:
+    with isolated_network(), processes() as started:
+        directory = started.directory
+        (directory / "s3.json").write_text(json.dumps({"identities": IDENTITIES}))
+        parts = ("master", "volume", "filer", "s3")
+        ports = {f"{part}.port{end}": free_port(LOOPBACK) for part in parts for end in ("", ".grpc")}
+        flags = ports | {"ip": LOOPBACK, "dir": ".", "s3.config": "s3.json", "s3.port.iceberg": 0}
+        flags |= {"filer.localSocket": "filer.sock", "s3.localSocket": "s3.sock", "master.volumeSizeLimitMB": 8}
+        argv = [PREFIX / "bin/weed", "server", "-s3", *(f"-{name}={value}" for name, value in flags.items())]
+        process = started.start(argv, env={"HOME": str(directory)}, cwd=directory)
+        at = LOOPBACK, ports["s3.port"]
+        eventually("SeaweedFS responds", lambda: ask(at).status == 200, 2 * WAIT_S, 0.1)
+        assert outcomes(at, "") == {"": "created"}
+        eventually("SeaweedFS stores", lambda: outcomes(at, "plain") == {"plain": "stored"}, WAIT_S)
+        yield Paths(started, [Server("s3", at[1], {"Protocol": "http"}, process)], PATHS)
+        process.kill_tree()
+
+
+@pytest.fixture(scope="module")
+def direct(paths: Paths) -> dict[str, str]:
+    at = paths.at["direct"]["s3"]
+    assert outcomes(at, "plain", secret="wrong") == {"plain": "SignatureDoesNotMatch"}
+    found = outcomes(at, *KEYS)
+    assert {found[key] for key in DOTTED} == {"stored"}
+    return found
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_odd_keys_work_as_they_do_directly(paths: Paths, direct: dict[str, str], path: str) -> None:
+    assert outcomes(paths.at[path]["s3"], *KEYS) == direct
+
+
+def test_odd_keys_work_behind_permissions_that_read_no_path(paths: Paths, direct: dict[str, str]) -> None:
+    at = paths.at["sidecars"]["s3"]
+    rules = [permission("deny", Methods=["PATCH"]), permission("allow", PathPrefix="/")]
+
+    write(paths.agent, intentions("s3", client=rules))
+    eventually("the permissions apply", lambda: ask(at, method="PATCH").headers["x-rostra-denied"], WAIT_S)
+
+    assert outcomes(at, *KEYS) == direct
