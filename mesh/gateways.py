@@ -13,6 +13,7 @@ from rostra.mesh.entries import EntryKey, Find, services_of
 from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
 from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
+from rostra.mesh.kinds.restrictions import RESTRICTIONS
 
 INGRESS = "ingress-gateway"
 TERMINATING = "terminating-gateway"
@@ -102,6 +103,20 @@ def field_of_level_4(entry: Json) -> str:
     return next((name for holder in holders for name in ("Defaults", "Limits", "TLS") if holder.get(name)), "")
 
 
+def restrictions_of(holder: Json) -> Json:
+    """Return the `ClientNetworks` and `MaxRequestBytes` of a tcp-route, or of a rule of an http-route."""
+    return {name: value for name, value in holder.get("Filters", {}).items() if name in RESTRICTIONS}
+
+
+def without_restricted(route: Json) -> Json:
+    """Return a route for an agent that would ignore `restrictions_of`: whatever has them leads to no service."""
+
+    def closed(holder: Json) -> Json:
+        return {name: value for name, value in holder.items() if name != "Services" or not restrictions_of(holder)}
+
+    return route | {"Rules": tuple(map(closed, route["Rules"]))} if "Rules" in route else closed(route)
+
+
 def certificates_of(listener: Json) -> list[EntryKey]:
     named = listener.get("TLS", {}).get("Certificates", ())
     return [(one.get("Kind", "inline-certificate"), one["Name"].lower()) for one in named]
@@ -132,15 +147,16 @@ def why_waiting(route: Json, find: Find) -> str:
 
 
 def while_waiting(route: Json, why: str) -> Json:
-    """Return a waiting route as gateways get it: only its rules that require a JWT, and without their services.
+    """Return a waiting route as gateways get it: only its rules with a JWT or a restriction, without their services.
 
-    Those rules refuse their requests, which another route might otherwise serve without a JWT.
+    Those rules refuse their requests, which another route might otherwise serve without that protection.
     """
     rules = []
     for rule in route.get("Rules", ()):
         required = (one.get("Filters", {}).get("JWT") for one in (rule, *rule.get("Services", ())))
-        if jwt := next(filter(None, required), None):
-            rules.append({"Matches": rule.get("Matches", ({},)), "Filters": {"JWT": jwt}})
+        jwt = next(filter(None, required), None)
+        if filters := restrictions_of(rule) | ({"JWT": jwt} if jwt else {}):
+            rules.append({"Matches": rule.get("Matches", ({},)), "Filters": filters})
     found = route | {"Rules": tuple(rules)} if rules else {"Kind": route["Kind"], "Name": route["Name"]}
     return found | {"Status": {"Conditions": (_condition("Accepted", _WAITING, why),)}}
 

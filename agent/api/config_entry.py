@@ -57,6 +57,7 @@ from rostra.mesh.fields import (
 )
 from rostra.mesh.jwt_requirements import effect_on_older_agents
 from rostra.mesh.kinds.extensions import extensions_in, has_newer_arguments
+from rostra.mesh.kinds.gateways import filter_of_level_12
 from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL, TEXT
 from rostra.mesh.kinds.routing import datacenters_of, peers_of, subsets_named
 from rostra.mesh.lint import ONLY_TCP, remarks
@@ -344,6 +345,8 @@ _BEFORE_EXTENSIONS = ("0.1.", "0.2.", "0.3.0.dev0")
 _BEFORE_NEWER_ARGUMENTS = ("0.3.", "0.4.0.dev0")
 #: The versions whose agents may lack `Word` and `AllowPreflight`, and compare claims only as strings.
 _BEFORE_WORD = ("0.1.", "0.2.", "0.3.", "0.4.", "0.5.0.dev0")
+#: The versions whose agents lack `CORS`, `ClientNetworks`, `MaxRequestBytes` and `Compress`.
+_BEFORE_ROUTE_FILTERS = tuple(f"0.{minor}." for minor in range(1, 8))
 
 
 async def _warnings_of_entry(request: Request, agent: Agent, entry: Json) -> list[str]:
@@ -401,6 +404,15 @@ async def _older_agent_warnings(rows: Rows, agent: Agent, entry: Json) -> list[s
         others = (one for one in members if one.name != agent.node_name and one.status != "left")
         if older := sorted(one.name for one in others if one.version.startswith(_BEFORE_WORD)):
             found.append(f"agents before 0.5.0 {effect}: check {len(older)} of them, such as {', '.join(older[:5])}")
+    if filter_of_level_12(entry):
+        members = [read_row(MemberRow, row) for row in (await rows(Members())).values()]
+        if older := sorted(
+            one.name for one in members if one.status != "left" and one.version.startswith(_BEFORE_ROUTE_FILTERS)
+        ):
+            found.append(
+                "agents before 0.8.0 close what has ClientNetworks or MaxRequestBytes, and ignore CORS and Compress: "
+                f"upgrade those that run the gateway; there are {len(older)}, such as {', '.join(older[:5])}"
+            )
     return found
 
 

@@ -39,7 +39,7 @@ def closing(kind: str, rejected: Json, previous: Json) -> Iterator[Json]:
         # Envoy may reject the selector of a new chain, or a setting of the listener. The next version has neither.
         old_settings, new_settings = (without(listener, "filter_chains") for listener in (previous, rejected))
         has_same_settings = _protections(old_settings) == _protections(new_settings)
-        if has_same_settings and all(one.get("filters") or _counterpart(one, previous) for one in chains):
+        if has_same_settings and all(_serves(one) or _counterpart(one, previous) for one in chains):
             kept = previous.get("filter_chains", ())
             wanted = [_counterpart(one, rejected) for one in kept]
             yield previous | {"filter_chains": [_kept_or_closed(old, previous, new) for old, new in zip(kept, wanted)]}
@@ -85,6 +85,11 @@ def _accepting_common_callers(previous: Json, rejected: Json) -> Json:
     common = [one for one in rejected["validation_context"][ACCEPTED] if one in before]
     secret = previous or rejected
     return secret | {"validation_context": secret["validation_context"] | {ACCEPTED: common or [_NOBODY]}}
+
+
+def _serves(chain: Json) -> bool:
+    """Return whether a filter chain passes connections on. Only those that refuse clients select by their address."""
+    return bool(chain.get("filters")) and "source_prefix_ranges" not in chain.get("filter_chain_match", ())
 
 
 def _kept_or_closed(chain: Json, previous: Json, wanted: Json) -> Json:

@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 from rostra.agent.xds.authorization.rules import ALL, FILTER, deny_policies, negated
 from rostra.agent.xds.fallbacks import REASON, closed, only, suffices, without
+from rostra.agent.xds.filters import body_size
+from rostra.agent.xds.protections import marked_paths
 from rostra.agent.xds.shapes import (
     CLUSTERS,
     EXTENSIONS,
@@ -138,13 +140,14 @@ class Repair:
     def _route(self, origin: Origin, reason: str, route: Json, previous: Json) -> list[Json]:
         """Return what replaces a rejected route."""
         name = origin.name
+        reason = body_size.explained(reason)
         if suffices(previous, route) and not self._judge_route(previous):
             self.rejected.append(RejectedPart(name, reason, "its previous version stays in use"))
             return [previous]
         match = route["match"]
         effect = "its requests get 503"
         if self._judge_match(match):
-            protects = "route" not in route or FILTER in route.get(_CONFIGS, ())
+            protects = "route" not in route or any(marked_paths(route.get(_CONFIGS)))
             if origin.has_default or not protects:
                 self.rejected.append(RejectedPart(name, reason, "it matches no request"))
                 return []

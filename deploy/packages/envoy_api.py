@@ -27,7 +27,7 @@ def add(descriptor) -> None:
 
 
 root = Path(envoy.__file__).parents[1]
-for part in ("envoy/service/discovery", "envoy/config", "envoy/extensions", "xds/type"):
+for part in ("envoy/service/discovery", "envoy/config", "envoy/extensions", "envoy/type", "xds/type"):
     for path in sorted(root.glob(f"{part}/**/v3/*_pb2.py")):
         add(importlib.import_module(".".join(path.relative_to(root).with_suffix("").parts)).DESCRIPTOR)
 whole = descriptor_pb2.FileDescriptorSet(file=files.values()).SerializeToString(deterministic=True)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from rostra.mesh.fields import Cursor, Field, Json, Many, Number, Path, Pattern, Subfield, Table, Text, repeated
-from rostra.mesh.kinds import parts
+from rostra.mesh.kinds import cors, parts, restrictions
 from rostra.mesh.kinds.intentions import JWT
 from rostra.mesh.kinds.kind import OF_GATEWAY, OF_MESH, Kind
 from rostra.mesh.kinds.parts import COUNT, LONG_TEXT, NAME, PORT, SWITCH, TENANCY, TEXT, how_many, needed
@@ -421,7 +421,7 @@ _MATCH = Table(
     ),
 )
 _HEADER_FILTERS = Subfield("Headers", Many(parts.HEADER_CHANGES), "Header changes, applied in order.")
-_REQUEST_FILTERS = Table(
+_SHARED_FILTERS = (
     _HEADER_FILTERS,
     Subfield(
         "URLRewrite",
@@ -439,23 +439,57 @@ _REQUEST_FILTERS = Table(
     Subfield("RetryFilter", Table(*parts.RETRIES), "Retries.", "1.17"),
     Subfield("TimeoutFilter", Table(*parts.TIMEOUTS), "Timeouts.", "1.17"),
     Field("JWT", JWT, "Requests need such a JWT.", "1.17", support=protective(Proxy.API_HTTP)),
-    rule=lambda filters: parts.tries_fit(filters.get("RetryFilter", {}), filters.get("TimeoutFilter", {})),
-    title="Request filters",
-    unsupported=_EXT_AUTHZ,
 )
-_FILTERS = (
+_RULE_FILTERS = (
+    cors.CORS,
+    restrictions.client_networks(Proxy.API_HTTP, "Others get 403."),
+    restrictions.MAX_REQUEST_BYTES,
+)
+COMPRESS = "Compress"
+
+
+def _tries_fit(filters: Json) -> Iterable[str]:
+    return parts.tries_fit(filters.get("RetryFilter", {}), filters.get("TimeoutFilter", {}))
+
+
+_FILTERS_OF_RULE = (
     Subfield(
         "Filters",
-        _REQUEST_FILTERS,
+        restrictions.RestrictingTable(
+            _SHARED_FILTERS, _RULE_FILTERS, rule=_tries_fit, title="Request filters", unsupported=_EXT_AUTHZ
+        ),
+        "Filters for requests.",
+    ),
+    Subfield(
+        "ResponseFilters",
+        Table(_HEADER_FILTERS, Subfield(COMPRESS, SWITCH, "Compress text with Brotli or gzip.", "Rostra")),
+        "Filters for responses.",
+        "1.18",
+    ),
+)
+_FILTERS_OF_SERVICE = (
+    Subfield(
+        "Filters",
+        restrictions.RestrictingTable(
+            _SHARED_FILTERS,
+            rule=_tries_fit,
+            title="Request filters of a service",
+            unsupported=_EXT_AUTHZ | {one.name: "set it in the rule's Filters" for one in _RULE_FILTERS},
+        ),
         "Filters for requests. With several services, only the rule may set rewrites, retries and timeouts.",
     ),
-    Subfield("ResponseFilters", Table(_HEADER_FILTERS), "Filters for responses.", "1.18"),
+    Subfield(
+        "ResponseFilters",
+        Table(_HEADER_FILTERS, unsupported={COMPRESS: "set it in the rule's ResponseFilters"}),
+        "Filters for responses.",
+        "1.18",
+    ),
 )
 _BACKEND = (needed("Name", NAME, "A service.", AS_BLOCK), *TENANCY)
 _HTTP_BACKEND = Table(
     *_BACKEND,
     Subfield("Weight", COUNT, "Weight relative to the rule's other services.", default=1, always=True, keeps_zero=True),
-    *_FILTERS,
+    *_FILTERS_OF_SERVICE,
     Subfield(
         "Limits",
         _LIMITS,
@@ -477,7 +511,7 @@ _RULE = Table(
     Subfield(
         "Matches", Many(_MATCH, "Match[{}], "), "The rule applies if any of these matches. Default: all requests."
     ),
-    *_FILTERS,
+    *_FILTERS_OF_RULE,
     Subfield("Services", Many(_HTTP_BACKEND), "Where matching requests are sent.", rule=_backends),
 )
 HTTP_ROUTE = Kind(
@@ -511,10 +545,29 @@ TCP_ROUTE = Kind(
         "The destination service. At most one is allowed.",
         support=Support(Proxy.API_TCP),
     ),
+    Field(
+        "Filters",
+        restrictions.RestrictingTable(restrictions.client_networks(Proxy.API_TCP, "The gateway disconnects others.")),
+        "Filters for connections.",
+        "Rostra",
+        support=Support(Proxy.API_TCP),
+    ),
     since="1.15",
     permissions=OF_MESH,
     services=lambda entry: (service["Name"] for service in entry.get("Services", ())),
 )
+
+
+def filter_of_level_12(entry: Json) -> str:
+    """Name a filter of a route that servers and agents below feature level 12 do not know, or return ""."""
+    if entry["Kind"] == TCP_ROUTE.name and "Filters" in entry:
+        return "Filters"
+    newer = (*(one.name for one in _RULE_FILTERS), COMPRESS)
+    rules = entry.get("Rules", ()) if entry["Kind"] == HTTP_ROUTE.name else ()
+    names = (name for rule in rules for side in ("Filters", "ResponseFilters") for name in rule.get(side, ()))
+    return next((name for name in names if name in newer), "")
+
+
 INLINE_CERTIFICATE = Kind(
     "inline-certificate",
     "A certificate for an api-gateway. Its private key is stored in the Raft log and in snapshots, so "

@@ -12,8 +12,8 @@ from rostra.acl.headers import ascii_host
 from rostra.agent.xds import defaults, invalid_matches, proxy_protocol, shapes, spellings, tls
 from rostra.agent.xds.authorization import jwt_reasons, jwt_rules, rbac
 from rostra.agent.xds.authorization.rules import ALL, all_of, any_of, denied_by, metadata, negated
-from rostra.agent.xds.filters import forwarded, jwt, limits
-from rostra.agent.xds.listeners import domains, path_normalization
+from rostra.agent.xds.filters import body_size, client_networks, compression, cors, forwarded, jwt, limits
+from rostra.agent.xds.listeners import domains, equivalent_requests, path_normalization
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import (
@@ -36,14 +36,20 @@ from rostra.connect_proxy.snapshot import Address
 from rostra.mesh import expressions, gateways
 from rostra.mesh.fields import Json
 from rostra.mesh.hosts import Host
+from rostra.mesh.kinds.gateways import COMPRESS
+from rostra.mesh.kinds.restrictions import NETWORKS, SIZE
 from rostra.mesh.proxy_config import ANY_PORT, HTTPS_REDIRECTS, PROXY_PROTOCOL_PORTS, PROXY_PROTOCOL_SOURCES
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 
 #: Keyed by lower-case service name.
 Upstreams = Mapping[str, Outbound]
 
+#: By lower-case service name: each (listener, rule) of an API gateway that leads to the service.
+_Guards = dict[str, list[tuple[Json, Json]]]
+
 #: Listener settings that limit how much Envoy buffers for one untrusted client.
 _EDGE = {"per_connection_buffer_limit_bytes": defaults.GATEWAY_BUFFER_BYTES, "traffic_direction": "OUTBOUND"}
+_HOPS = "envoy_gateway_trusted_hops"
 _NO_TOKEN = "no valid token"  # noqa: S105 - the name of a rule
 _WRONG_CLAIMS = "wrong claims"
 #: The namespace of the route metadata that has a key for each JWT requirement of the route.
@@ -170,11 +176,11 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
     port = itemgetter("Port")
     known = [route for key, route in sorted(own.entries.items()) if key[0] in gateways.ROUTES]
     compiled.problems += [*map(Problem, _waiting(known)), *_invalid(known)]
-    guards: dict[str, list[Json]] = {}
+    guards: _Guards = {}
     for listener in entry.get("Listeners", ()):
         for rule in (rule for route in gateways.bound(entry, listener, known) for rule in route.get("Rules", ())):
             for service in rule.get("Services", ()):
-                guards.setdefault(service["Name"].lower(), []).extend(_tokens(listener, rule))
+                guards.setdefault(service["Name"].lower(), []).append((listener, rule))
     for _, those in groupby(sorted(entry.get("Listeners", ()), key=port), port):
         listeners = list(those)
         first = listeners[0]
@@ -192,7 +198,10 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
                 text = f"port {first['Port']} is closed: its tcp-route needs a TLS.SDS.ClusterName"
                 compiled.problems.append(Problem(text, REFUSES_SOME))
                 continue
+        refusing_chains = []
         if first["Protocol"] == "tcp":
+            for lists in _networks(route for _, route in bound[:1]):
+                refusing_chains += client_networks.refusing_chains(compiled.own, lists)
             name = target.get("Name", "").lower()
             filters = [routes.of_connections(compiled, upstreams[name])] if _speaks(upstreams, name, "tcp") else []
         else:
@@ -201,25 +210,23 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
             required = jwt.names_in(one for rule in rules for one in rule.tokens)
             used = {name: one for name, one in providers.items() if name in required}
             verifier = jwt.add_filter(compiled, _stat_of(first), used)
-            hosts = _hosts(compiled, rules, upstreams, verifier, providers)
+            hosts = _hosts(compiled, rules, upstreams, verifier, providers, bool(own.config.get(_HOPS)))
             filters = [_of_requests(compiled, own, first, hosts, verifier, _demands(rules))]
         shown = [tls.add_certificate(compiled, own.entries[key]) for key in wanted] or _discovered(settings["SDS"])
         if len(shown) > 1:
             compiled.replaceable |= {(SECRETS, one["name"]) for one in shown}
-        _listen(
-            compiled,
-            own,
-            first,
-            binds,
-            [tls.from_callers(settings, first["Protocol"], shown)] if shown else [],
-            filters,
-        )
+        secured = [tls.from_callers(settings, first["Protocol"], shown)] if shown else []
+        _listen(compiled, own, first, binds, secured, filters, refusing_chains)
 
 
 def _waiting(known: list[Json]) -> Iterator[str]:
     for route in known:
         if why := gateways.waiting_status(route):
-            effect = ". Until then, its rules that require a JWT refuse all requests" if "Rules" in route else ""
+            effect = (
+                ". Until then, its rules with a JWT, ClientNetworks or MaxRequestBytes refuse all requests"
+                if "Rules" in route
+                else ""
+            )
             yield f"{route['Kind']}/{route['Name']}: {why}{effect}"
 
 
@@ -236,69 +243,145 @@ def _invalid(known: list[Json]) -> Iterator[Problem]:
 
 
 class _BoundRule(NamedTuple):
-    """A rule of an http-route at one listener, with its host names and all JWT requirements that apply to it."""
+    """A rule of an http-route at one listener, with its host names and all protections that apply to it."""
 
     rule: Json
     hosts: list[Host]
     tokens: list[Json]
+    networks: list[Json]
+    #: The services that its requests can reach, in lower case.
+    services: set[str]
     origin: str
 
+    @property
+    def matches(self) -> list[Json]:
+        return [*map(_http_match, self.rule.get("Matches", ({},)))]
 
-def _bound_rules(
-    bound: list[tuple[Json, Json]], upstreams: Upstreams, guards: dict[str, list[Json]]
-) -> Iterator[_BoundRule]:
-    """Yield the rules of one port's (listener, route) pairs. `guards` maps each service to its JWT requirements."""
+
+def _bound_rules(bound: list[tuple[Json, Json]], upstreams: Upstreams, guards: _Guards) -> Iterator[_BoundRule]:
+    """Yield the rules of one port's (listener, route) pairs."""
     for listener, route in bound:
         # A request cannot select among the listeners of a port, so it must satisfy all that have this route.
         sharing = [one for one, its in bound if its is route]
         for index, rule in enumerate(route.get("Rules", ())):
-            # A service's owner can route its requests to another service. That must not bypass the other's JWT rules.
+            # A service's owner can route its requests to another service. That must not bypass the other's rules.
             named = {one["Name"].lower() for one in rule.get("Services", ())} & upstreams.keys()
             further = {one["Service"].lower() for name in named for one in upstreams[name].chain["Targets"].values()}
             tokens = [one for other in sharing for one in _tokens(other, rule)]
-            tokens += [one for name in sorted(further - named) for one in guards.get(name, ())]
+            bypassed = [one for name in sorted(further - named) for one in guards.get(name, ())]
+            tokens += [one for guard in bypassed for one in _tokens(*guard)]
+            networks = _networks([rule, *(its for _, its in bypassed)])
             hosts = [*map(Host.of, gateways.hosts_of(route, listener))]
-            yield _BoundRule(rule, hosts, tokens, f"http-route/{route['Name']} Rules[{index}]")
+            yield _BoundRule(
+                rule, hosts, tokens, networks, named | further, f"http-route/{route['Name']} Rules[{index}]"
+            )
+
+
+def _networks(holders: Iterable[Json]) -> list[Json]:
+    """Return the `ClientNetworks` of these rules or tcp-routes."""
+    return [found for one in holders if (found := gateways.restrictions_of(one).get(NETWORKS))]
 
 
 def _hosts(
-    compiled: Compiled, rules: list[_BoundRule], upstreams: Upstreams, verifier: jwt.Verifier, providers: Json
+    compiled: Compiled,
+    rules: list[_BoundRule],
+    upstreams: Upstreams,
+    verifier: jwt.Verifier,
+    providers: Json,
+    trusts_hops: bool,
 ) -> dict[str, Json]:
     """Return an API gateway's virtual hosts by domain, with routes in the Kubernetes Gateway API's order of precedence.
 
     `providers` has the jwt-provider entries of all ports. No route passes on a client's value of their payload headers.
     """
-    ranked: dict[Host, list[tuple[tuple[int, ...], list[Json]]]] = {}
+    ranked: dict[Host, list[tuple[tuple[int, ...], _BoundRule, Json, list[Json]]]] = {}
     payloads = {*map(jwt.payload_header, providers.values())} - {""}
     unverified = payloads - {jwt.payload_header(providers[name]) for name in verifier.providers}
-    for rule, hosts, tokens, origin in rules:
+    for bound in rules:
+        rule = bound.rule
+        tokens = bound.tokens
         removed = sorted(unverified if tokens else payloads)
-        for match in map(_http_match, rule.get("Matches", ({},))):
-            found = [
-                _first_removing(one, removed) | _demanding(tokens, verifier)
+        for match in bound.matches:
+            found = [*cors.preflights(match, policy)] if (policy := rule.get("Filters", {}).get("CORS")) else []
+            found += [
+                _filtered(_first_removing(one, removed) | _demanding(tokens, verifier), rule)
                 for one in _of_rule(compiled, rule, match, upstreams)
             ]
             found += _other_spellings(invalid_matches.widened(match)) if tokens else []
-            found = [one | {ORIGIN: _origin_within(origin, one.get(ORIGIN))} for one in found]
+            found = [one | {ORIGIN: _origin_within(bound.origin, one.get(ORIGIN))} for one in found]
             encoded = spellings.uniform(match.get("PathPrefix", "/"))[-1]
             rank = ("PathExact" in match, "PathRegex" in match, len(encoded))
             tests = (len(match.get(name, ())) for name in ("Methods", "Header", "QueryParam"))
-            pair = (*rank, *tests), found
-            for host in hosts:
-                ranked.setdefault(host, []).append(pair)
+            item = (*rank, *tests), bound, match, found
+            for host in bound.hosts:
+                ranked.setdefault(host, []).append(item)
     # An ambiguous path could match a rule without a JWT requirement, yet reach a path that has one.
     odd = shapes.regex(rf"{rbac.ANY_PATH}|\C*(?:;|//|(?i:%(?:[23]f|3b|5c|23|00)))\C*")
     first = [routes.refusal(odd, 400, "ambiguous_path")] * any(one.tokens for one in rules)
 
-    def in_order(group: list[domains.Candidate]) -> Iterator[Json]:
-        """Yield the group's routes, most specific match first. For equal matches, a host with a port comes first."""
-        pairs = [(rank, one.restrict(its)) for one in group for rank, its in ranked[one.host]]
-        return (route for _, its in sorted(pairs, key=itemgetter(0), reverse=True) for route in its)
+    def in_order(group: list[domains.Candidate]) -> list[tuple[_BoundRule, Json, list[Json]]]:
+        """Return the group's routes, most specific match first. For equal matches, a host with a port comes first."""
+        items = [
+            (rank, bound, match, one.restrict(its)) for one in group for rank, bound, match, its in ranked[one.host]
+        ]
+        return [item[1:] for item in sorted(items, key=itemgetter(0), reverse=True)]
 
-    return {
-        domain: routes.host(domain, first + [route for group in groups for route in in_order(group)])
-        for domain, groups in domains.candidates(ranked).items()
-    }
+    hosts = {}
+    for domain, groups in domains.candidates(ranked).items():
+        of_host = [*_with_earlier_tokens((one for group in groups for one in in_order(group)), verifier)]
+        hosts[domain] = routes.host(domain, [*first, *_with_networks(of_host, trusts_hops)])
+    return hosts
+
+
+def _with_earlier_tokens(
+    of_host: Iterable[tuple[_BoundRule, Json, list[Json]]], verifier: jwt.Verifier
+) -> Iterator[tuple[_BoundRule, list[Json]]]:
+    """Yield each rule's routes, after copies that require the JWT of an earlier rule for its equivalent requests."""
+    guarded: list[tuple[_BoundRule, Json]] = []
+    for bound, match, its in of_host:
+        copies: list[Json] = []
+        for other, its_match in guarded:
+            if other.services & bound.services and (more := [one for one in other.tokens if one not in bound.tokens]):
+                demands = _demanding([*bound.tokens, *more], verifier)
+                for route in (one for one in its if "route" in one and not cors.is_preflight(one)):
+                    demanding = _configured(route, demands["typed_per_filter_config"]) | {
+                        "metadata": demands["metadata"]
+                    }
+                    copies += equivalent_requests.narrowed_to(its_match, match, demanding)
+        guarded += [(bound, match)] * bool(bound.tokens)
+        yield bound, [*copies, *its]
+
+
+def _filtered(route: Json, rule: Json) -> Json:
+    """Return a copy of an Envoy route with the CORS policy, the size limit and the compression of its rule."""
+    filters = rule.get("Filters", {})
+    if SIZE in filters:
+        route = _configured(route, body_size.per_route(filters[SIZE]))
+    if COMPRESS in rule.get("ResponseFilters", ()):
+        route = _configured(route, compression.PER_ROUTE)
+    return cors.applied(route, filters["CORS"]) if "CORS" in filters else route
+
+
+def _with_networks(of_host: list[tuple[_BoundRule, list[Json]]], trusts_hops: bool) -> Iterator[Json]:
+    """Yield the routes of one virtual host, each with the `ClientNetworks` of its rule and of the rules nearby."""
+    restricted = {bound.origin: bound for bound, _ in of_host if bound.networks}.values()
+    by_path = bool(restricted) and any(one.get("PathPrefix") != "/" for bound, _ in of_host for one in bound.matches)
+    for bound, its in of_host:
+        # A waiting rule names no service.
+        sharing = (one for one in restricted if one.services & bound.services or not one.services)
+        nearby = [
+            (match, lists)
+            for one in sharing
+            for lists in one.networks
+            if lists not in bound.networks
+            for match in one.matches
+        ]
+        config = client_networks.per_route(bound.networks, nearby, trusts_hops=trusts_hops, by_path=by_path)
+        yield from (route if cors.is_preflight(route) else _configured(route, config) for route in its)
+
+
+def _configured(route: Json, config: Json) -> Json:
+    return route | some(typed_per_filter_config=route.get("typed_per_filter_config", {}) | config)
 
 
 def _origin_within(rule: str, of_router: Origin | None) -> Origin:
@@ -439,8 +522,9 @@ def _of_requests(
 
     Its clients are outside the mesh, so it rate limits by client address, and removes the response header that names a
     denying intention. An API gateway always has a `verifier`, so that a first JWT rule does not change the listener.
+    For the same reason, it always has the other filters that an http-route can configure.
     """
-    hops = own.config.get("envoy_gateway_trusted_hops")
+    hops = own.config.get(_HOPS)
     early = limits.early_headers("%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%")
     if hops:
         early.insert(0, forwarded.without_client_port(hops))
@@ -462,15 +546,19 @@ def _of_requests(
         typed_per_filter_config=limits.rates(compiled, own, trusts_hops=bool(hops)) | rbac.for_demands([*demands]),
     )
     table, normalization = path_normalization.at_gateway(own, table)
-    tokens = [
+    filters = [
+        *limits.http_filters(injects_faults=False),
         *([verifier.http_filter()] if verifier else []),
         *rbac.judging(has_jwt_filter=bool(verifier), allows=True),
     ]
+    if verifier:  # CORS comes first, so that a preflight needs no JWT and a page can read each refusal
+        first = [cors.HTTP_FILTER, client_networks.HTTP_FILTER, *compression.http_filters()]
+        filters = [*first, *filters, body_size.HTTP_FILTER]
     return shapes.http_proxy(
         compiled.own.stat(_stat_of(listener)),
         compiled.add(ROUTES, str(listener["Port"]), table),
         own.config | some(max_request_headers_kb=listener.get("MaxRequestHeadersKB")),
-        [*shapes.grpc_stats(listener["Protocol"]), *limits.http_filters(injects_faults=False), *tokens],
+        [*shapes.grpc_stats(listener["Protocol"]), *filters],
         jwt_reasons.replies(401) if verifier else [],
         **protective(early_header_mutation_extensions=early),
         use_remote_address=True,
@@ -507,6 +595,7 @@ def _listen(
     binds: tuple[Address, ...],
     secured: list[Json],
     filters: list[Json],
+    refusing_chains: Iterable[Json] = (),
 ) -> None:
     if "'cluster_name': None" in repr(secured):
         text = f"port {listener['Port']} is closed: its TLS.SDS needs a ClusterName"
@@ -517,6 +606,7 @@ def _listen(
         text = f"port {listener['Port']} needs its SDS.ClusterName in envoy_extra_static_clusters_json"
         compiled.problems.append(Problem(text))
     inspects = tls.INSPECTOR if any("filter_chain_match" in chain for chain in chains) else []
+    chains += refusing_chains
     logs = {}
     if proxy_protocol.is_enabled(own.config, listener["Port"]):
         inspects = [proxy_protocol.LISTENER_FILTER, *inspects]

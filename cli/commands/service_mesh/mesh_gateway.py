@@ -6,13 +6,14 @@ The requests are derived from the listeners, routes and clusters that the gatewa
 from __future__ import annotations
 
 from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
 
 from rostra.cli.api import Json
 from rostra.cli.command import Call
 from rostra.cli.commands.service_mesh import mesh_probes
 from rostra.cli.commands.service_mesh.mesh_causes import explained
 from rostra.cli.commands.service_mesh.mesh_probes import Listener, Request
-from rostra.cli.commands.service_mesh.proxy import short_name
+from rostra.cli.commands.service_mesh.proxy import PREFLIGHT_ROUTE, short_name
 from rostra.cli.diagnosis import FAIL, NOTE, SKIP, Result
 from rostra.wire.values.shell import shell_words
 
@@ -57,6 +58,8 @@ def probe(
         elif not service:
             fix = "add a route for it; `rostra config read` shows why a route is not bound, under Status"
             yield Result(FAIL, name, f"{at} has no route to a service", fix)
+        elif _refuses(resources, at):
+            yield mesh_probes.refused_host(name, at)
         else:
             sent = request._replace(protocol=protocols.get(service.lower(), "http"))
             yield from explained(call, proxy["ID"], mesh_probes.send(name, at, sent, service), [service], sent)
@@ -67,6 +70,22 @@ def probe(
     if len(planned) > PROBES_MAX:
         why = f"{len(planned) - PROBES_MAX} routes were not tested; the limit is {PROBES_MAX}"
         yield Result(SKIP, "listeners", why, "name an UPSTREAM to test only its routes")
+
+
+def _refuses(resources: Json, at: Listener) -> bool:
+    """Return whether the `ClientNetworks` of a listener's tcp-route refuse the connections of this host."""
+    own = (
+        one for one in resources["listeners"] if one["address"].get("socket_address", {}).get("port_value") == at.port
+    )
+    ranges = [found for one in own for chain in one.get("filter_chains", ()) for found in _refused_by(chain)]
+    source = mesh_probes.source_of(at) if ranges else ""
+    networks = (ip_network((one["address_prefix"], one["prefix_len"])) for one in ranges)
+    return bool(source) and any(ip_address(source) in one for one in networks)
+
+
+def _refused_by(chain: Json) -> list[Json]:
+    """Return the client addresses whose connections a filter chain closes."""
+    return list(chain.get("filter_chain_match", {}).get("source_prefix_ranges", ()))
 
 
 def _has_endpoints(resources: Json, service: str) -> bool:
@@ -80,7 +99,7 @@ def _requests(listener: Json, resources: Json, path: str, services: set[str]) ->
 
     A listener without routes gives a single pair, whose service is "".
     """
-    chains = listener.get("filter_chains", ())
+    chains = [chain for chain in listener.get("filter_chains", ()) if not _refused_by(chain)]
     found = dict[tuple[str, str], Request]()
     uses_tls = any("transport_socket" in chain for chain in chains)
     awaits_header = any(one["name"].endswith(".proxy_protocol") for one in listener.get("listener_filters", ()))
@@ -111,6 +130,7 @@ def _paths(routes: list[Json], chosen: str) -> list[tuple[str, str]]:
     have no header or query condition, shortest first, or "/" if there are none. Exact-path routes are left out, because
     requesting such a path may trigger an action.
     """
+    routes = [one for one in routes if one.get("name") != PREFLIGHT_ROUTE]
     forwarding = [(one["match"], cluster) for one in routes for cluster in _clusters(one.get("route", {}))[:1]]
     plain = [(m["prefix"], c) for m, c in forwarding if "prefix" in m and not {"headers", "query_parameters"} & {*m}]
     if plain and not chosen:

@@ -35,6 +35,8 @@ RESPONSE_S = 20.0
 #: The longest wait for a silent TCP connection.
 SILENCE_S = 30.0
 #: The agent leaves requests with this User-Agent out of its statistics on trace propagation.
+_REFUSED_HOST = "the route is bound, but its ClientNetworks refuse this host"
+_FROM_LISTED = "test it from a client that the lists admit"
 _USER_AGENT = "rostra-mesh-check"
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1", "localhost": "127.0.0.1"}
 _SEE_PROXY = "see `rostra proxy status` and the agent's log"
@@ -222,6 +224,21 @@ def send(name: str, at: Listener, request: Request, destination: str) -> Result:
     return result
 
 
+def refused_host(name: str, at: Listener) -> Result:
+    """Return the result for a TCP listener that would close this host's connection."""
+    return Result(SKIP, name, f"the connection through {at} was not tested: {_REFUSED_HOST}", _FROM_LISTED)
+
+
+def source_of(at: Listener) -> str:
+    """Return the address from which this host connects to a listener, or "" if it has no route there."""
+    with suppress(OSError):
+        host = _LOOPBACK_OF.get(at.host, at.host)
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as unused:
+            unused.connect((host, at.port))  # this sends nothing
+            return str(unused.getsockname()[0]).partition("%")[0]
+    return ""
+
+
 def _send(name: str, at: Listener, request: Request, fix: str) -> Result:
     step = f"the connection to {at}"
     try:
@@ -350,6 +367,8 @@ def _judge(name: str, found: str, status: int, headers: dict[str, str], request:
         if headers.get("www-authenticate", "").startswith("Bearer"):
             fix = "this call has no token: give a public path with -path, or see `rostra intention explain -jwt`"
         return Result(refused, name, f"{found}: denied by {rule}, so it did not reach the application", fix)
+    if reason.startswith("rbac_access_denied_matched_policy[client_network"):
+        return Result(refused, name, f"{found}: {_REFUSED_HOST}", _FROM_LISTED)
     if (
         reason.startswith(("route_not_found", "rbac_access_denied", "jwt_authn", "ext_authz_denied", "lua_response"))
         and status < 500

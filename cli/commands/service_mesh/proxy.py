@@ -16,6 +16,8 @@ _WITHOUT_SERVERS = (
     "no server can check this token. As root or the agent's user, add -http-addr=unix://DATA_DIR/agent.sock,"
     " which needs no token"
 )
+#: The name of the routes of `agent/xds/filters/cors.py`, which lead to no service.
+PREFLIGHT_ROUTE = "cors_preflight"
 
 
 def proxies_of(client: Client, name: str = "", *, draining: bool = False) -> list[Json]:
@@ -135,6 +137,8 @@ def _match(match: Json) -> Iterator[str]:
 def _action(route: Json) -> tuple[str, str, str]:
     if "redirect" in route:
         return f"redirect to HTTPS port {route['redirect'].get('port_redirect', 443)}", "-", "-"
+    if route.get("name") == PREFLIGHT_ROUTE:
+        return "the response to a CORS preflight", "-", "-"
     if "route" not in route:
         return f"status {route['direct_response']['status']}", "-", "-"
     action = route["route"]

@@ -104,6 +104,8 @@ def _usual(api: str, web: str, billing: str, idp: str, shop: str) -> Entries:
     tries = {"RequestTimeout": 2**63 - 1, "PerTryTimeout": "1s"}
     routes = [{"Match": routed, "Destination": {"PrefixRewrite": "/"} | headers | tries}, {"Match": {"HTTP": by_regex}}]
     filtered = requiring(idp, "sso") | {"URLRewrite": {"Path": "/b"}, "Headers": headers["RequestHeaders"]}
+    networks = {"ClientNetworks": {"Allow": ["10.0.0.0/8", "::/0"], "Deny": ["10.0.0.1"]}}
+    filtered |= networks | {"CORS": {"AllowOrigins": ["https://*.a.example"], "AllowHeaders": ["a"]}}
     test = {"Match": "exact", "Name": "a", "Value": "a"}
     rules = [
         {"Matches": {"Path": {"Match": way, "Value": "/a"}, "Headers": test, "Query": test}, "Filters": filters}
@@ -152,7 +154,7 @@ def _usual(api: str, web: str, billing: str, idp: str, shop: str) -> Entries:
         entry("terminating-gateway", "exit", Services=[{"Name": api}, {"Name": billing}]),
         entry("api-gateway", "edge", Listeners=listeners),
         entry("http-route", api, **edge, Rules=[rule | {"Services": {"Name": api}} for rule in rules]),
-        entry("tcp-route", "db", **edge, Services={"Name": "db"}),
+        entry("tcp-route", "db", **edge, Services={"Name": "db"}, Filters=networks),
         entry("inline-certificate", shop, Certificate=LEAF.cert_pem, PrivateKey=LEAF.key_pem),
         entry("file-system-certificate", "unused", Certificate="/a", PrivateKey="/b"),
     )

@@ -1,0 +1,126 @@
+"""Compile the `ClientNetworks` of http-routes and tcp-routes.
+
+Both compare Envoy's *remote address*: the peer of the connection, the source in a listed peer's PROXY header, or the
+address that trusted hops have put into `x-forwarded-for`. A change of the lists drains no connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+
+from rostra.acl.permission import reads_path
+from rostra.agent.xds import invalid_matches, shapes
+from rostra.agent.xds.authorization import rbac
+from rostra.agent.xds.authorization.rules import ALL, all_of, any_of, deny_policies, negated
+from rostra.agent.xds.observability import flows
+from rostra.agent.xds.protections import protective
+from rostra.agent.xds.shapes import Own, extension, regex, typed
+from rostra.mesh.client_networks import Network, admitted, refused
+from rostra.mesh.fields import Json
+
+#: `ClientNetworks` in a form that can be hashed.
+_Lists = tuple[tuple[str, tuple[str, ...]], ...]
+
+_NAME = "rostra.client_networks"
+#: The beginning of the names of the RBAC policies, and the name of a cluster that does not exist.
+_REASON = "client_network"
+HTTP_FILTER = extension("filters.http.rbac.v3.RBAC") | {"name": _NAME}
+_ENCODED = r"\C*(?:[%;\\]|//)\C*"
+#: The request came with an `x-forwarded-for`, to which Envoy has appended the peer.
+_IS_FORWARDED = {"header": {"name": "x-forwarded-for", "string_match": {"contains": ","}}}
+#: The CEL expression `source.port != 0`. An address from `x-forwarded-for` has no port.
+_IS_OF_CONNECTION = {
+    "call_expr": {
+        "function": "_!=_",
+        "args": [
+            {"select_expr": {"operand": {"ident_expr": {"name": "source"}}, "field": "port"}},
+            {"const_expr": {"int64_value": 0}},
+        ],
+    }
+}
+
+
+def per_route(own: Iterable[Json], nearby: Iterable[tuple[Json, Json]], *, trusts_hops: bool, by_path: bool) -> Json:
+    """Return the `typed_per_filter_config` item that refuses the clients of a route, or {}.
+
+    The lists in `own` apply to all requests. `nearby` has the HTTP match and the lists of each other rule that leads to
+    the same service. Those apply to the requests that miss their rule, but which the service may take for a match.
+    `by_path` says whether any rule of the host compares paths.
+    """
+    requests: dict[_Lists, list[Json]] = {}
+    for match, lists in nearby:
+        for rule in _resembling(invalid_matches.widened(match), by_path):
+            requests.setdefault(_hashable(lists), []).append(rule)
+    requests |= {_hashable(lists): [ALL] for lists in own}
+    if not requests:
+        return {}
+    rules = deny_policies(
+        (_REASON + f"_{i}" * bool(i), _is_refused(lists), any_of(tests))
+        for i, (lists, tests) in enumerate(requests.items())
+    )
+    if trusts_hops:  # if Envoy cannot read the header, it takes the load balancer for the client
+        restricted = any_of([test for tests in requests.values() for test in tests])
+        unknown = {"principals": [_IS_FORWARDED], "permissions": [restricted], "condition": _IS_OF_CONNECTION}
+        rules["policies"][f"{_REASON}_unknown"] = unknown
+    return {_NAME: typed("filters.http.rbac.v3.RBACPerRoute", rbac=protective(rules=rules))}
+
+
+def refusing_chains(own: Own, lists: Json) -> list[Json]:
+    """Return the filter chains that close the connections of refused clients, before any handshake or dial.
+
+    The chain that serves all other clients does not depend on the lists, so Envoy keeps its connections.
+    """
+    # Envoy stores a chain without source addresses under 0.0.0.0/0 and ::/0.
+    halves = [half for one in refused(lists) for half in (one.subnets() if one.prefixlen == 0 else [one])]
+    closing = shapes.tcp_proxy(own.stat(_REASON), _REASON, **flows.of_refused_clients(own))
+    match = protective(source_prefix_ranges=[*map(_range, halves)])
+    return [{"filter_chain_match": match, "filters": [closing]}] if halves else []
+
+
+def _hashable(lists: Json) -> _Lists:
+    return tuple((name, tuple(texts)) for name, texts in sorted(lists.items()))
+
+
+@lru_cache(256)  # routes are compiled again whenever an endpoint changes
+def _is_refused(lists: _Lists) -> Json:
+    """Return the RBAC principal of the refused clients. Envoy tries ranges one by one, so it has the shorter list."""
+    inside = admitted(dict(lists))
+    outside = refused(dict(lists))
+    if not inside or not outside:
+        return ALL if outside else {"not_id": ALL}
+    shorter = min(outside, inside, key=len)
+    found = {"or_ids": {"ids": [{"remote_ip": _range(one)} for one in shorter]}}
+    return found if shorter is outside else {"not_id": found}
+
+
+def _resembling(match: Json, by_path: bool) -> Iterator[Json]:
+    """Yield RBAC rules for the requests that miss `match`, but which an application may take for one of it."""
+    denied = rbac.denied_match(match)
+    conditions = [{"header": test} for test in shapes.header_tests(denied)]
+    is_exact = [{"header": test} for test in shapes.header_tests({"Methods": match.get("Methods", ())})]
+    if by_path:
+        yield all_of([_path(regex(rbac.ANY_PATH)), *conditions])
+    if reads_path(match):
+        paths = [_path_of(denied)]
+        if "PathRegex" in match:  # of its other encodings, only the beginning is known
+            paths.append(all_of([_path(regex(rbac.may_fit(match, is_deny=True))), _path(regex(_ENCODED))]))
+        conditions.append(any_of(paths))
+        is_exact.append(_path_of(match))
+    if reads_path(match) or denied.get("Methods") != match.get("Methods"):
+        yield all_of([*conditions, negated(all_of(is_exact))])
+
+
+def _path_of(match: Json) -> Json:
+    """Return the RBAC rule that compares the path as the routes of `match` do."""
+    route = shapes.route_matches(match)[0]
+    ways = {"path": "exact", "prefix": "prefix", "safe_regex": "safe_regex"}
+    return _path({ways[way]: value for way, value in route.items() if way in ways})
+
+
+def _path(matcher: Json) -> Json:
+    return {"url_path": {"path": matcher}}
+
+
+def _range(network: Network) -> Json:
+    return {"address_prefix": str(network.network_address), "prefix_len": network.prefixlen}
