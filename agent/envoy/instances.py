@@ -58,6 +58,7 @@ from rostra.wire.conventions.refused_traffic import Problem
 from rostra.wire.errors import RostraError
 
 if TYPE_CHECKING:
+    from rostra.acl.host_deny import HostDeny
     from rostra.agent.envoy.stream import Feed
     from rostra.agent.proxycfg.envoy_snapshots import View
 
@@ -166,6 +167,8 @@ class Envoys:
     reporting: set[str] = field(default_factory=set)
     #: Callbacks that receive those reports.
     on_reports: list[Callable[[list[Json]], None]] = field(default_factory=list)
+    #: Whether a proxy without a configuration has a change of the host denies: see `proxies/unconfigured_envoys.py`.
+    is_patched: Callable[[str, HostDeny], bool] = field(default=lambda proxy_id, deny: False)
     #: Set while pushes are traced: see agent/telemetry/control_spans.py.
     trace_push: Callable[[str, str, int, float, bool], None] | None = None
     #: For callbacks of `on_change`: the IDs of the proxies that the change concerns, or None for all.
@@ -244,6 +247,11 @@ class Envoys:
             if not lack:
                 return
             await asyncio.sleep(LOOK_AGAIN_S)
+
+    def admit_running(self) -> None:
+        """Let the Envoys of an earlier agent process connect, even while no proxy's settings are known."""
+        if self._is_running():
+            self.is_in_use.set()
 
     def _is_running(self) -> bool:
         """Return whether an Envoy of this host is running, as one does after a restart of the agent alone."""
@@ -341,6 +349,11 @@ class Envoys:
     @property
     def names(self) -> set[str]:
         return set[str]().union(*self._roles.values())
+
+    @property
+    def running_names(self) -> set[str]:
+        """`names`, and the Envoys that still serve with the configuration of an earlier agent process."""
+        return self.names | {feed.name for feed in self.feeds if feed.name and feed.session.unknown}
 
     @property
     def serving_names(self) -> set[str]:

@@ -27,7 +27,6 @@ from rostra.agent.envoy.instances import Envoys
 from rostra.agent.flows.flow_log import Answer, FlowLog
 from rostra.agent.flows.lines import Lines, Served
 from rostra.agent.flows.pipes import Pipes
-from rostra.agent.flows.repeats import Attempts
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds.authorization.jwt_reasons import FAILURE_PREFIX, OF_OTHER_KEYS
 from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, SOURCE, Counts, Flow, FlowQuery
@@ -48,6 +47,7 @@ T = TypeVar("T")
 BATCH_S = 0.25
 #: Time limit for a query to read files. The server's timeout is longer.
 READ_S = 5.0
+_CALLERS_S = 1.0
 WAITING_BYTES_MAX = 16 << 20
 WAITING_CALLS_MAX = 32_768
 QUESTIONS_MAX = 32
@@ -73,8 +73,7 @@ class FlowCollector:
         self._directory = directory
         self._is_on = bytes_max > 0
         self._flow_log = FlowLog(directory, bytes_max, self._warn, TrustedClock())
-        self._attempts = Attempts()
-        self._lines = Lines({}, self._attempts)
+        self._lines = Lines({})
         self._thread = ThreadPoolExecutor(1, "ledger")
         self._tasks = Tasks("agent.flows")
         self._pipes = Pipes(self._heard)
@@ -134,6 +133,13 @@ class FlowCollector:
             async with asyncio.timeout(READ_S):
                 return await self._asked(self._flow_log.metrics)
         return Metrics()
+
+    async def callers(self) -> dict[str, tuple[str, str]]:
+        """Return a copy of `Lines.callers`, or {} if the worker thread is stuck."""
+        with suppress(Timeout, TimeoutError):
+            async with asyncio.timeout(_CALLERS_S):
+                return await self._asked(lambda: dict(self._lines.callers))
+        return {}
 
     def _follow(self) -> None:
         envoys = self._envoys
@@ -220,7 +226,7 @@ class FlowCollector:
         def work() -> None:
             for service, is_present in presence.items():
                 self._flow_log.pairs.set_present(service, is_present)
-            lines = self._lines = self._lines if services == self._lines.services else Lines(services, self._attempts)
+            lines = self._lines = self._lines if services == self._lines.services else Lines(services, self._lines)
             limited.update(flow for flow, _ in calls if flow.rule in BY_RULE)
             self._flow_log.take(calls, time.time())
             self._flow_log.take(noted(lines.calls(bytes(text))), time.time())

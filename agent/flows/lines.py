@@ -35,9 +35,12 @@ from rostra.mesh.flows import (
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.paths import CHARS_MAX, class_of
 from rostra.mesh.server_names import parse_server_name
+from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.process.weak import weakly
 
 _KEPT_MAX = 4096
+_CALLERS_MAX = 16_384
+_SOCKET_CHARS_MAX = 128
 _NAMES_BYTES_MAX = 4 * NAME_CHARS_MAX
 _METHODS = {method.encode(): method for method in METHODS.split()} | {b"": ""}
 _GRPC_FAILURES = tuple(map(str, GRPC_FAILURES))
@@ -79,12 +82,14 @@ class Lines:
     """A caching parser for Envoy's access log.
 
     `services` is keyed by lower-case service name. The cached results depend on `services`, so create a new parser
-    whenever that mapping changes, and pass it the `attempts` of the previous one.
+    whenever that mapping changes, and pass it the `previous` one.
     """
 
-    def __init__(self, services: Mapping[str, Served], attempts: Attempts | None = None) -> None:
+    def __init__(self, services: Mapping[str, Served], previous: Lines | None = None) -> None:
         self.services = services
-        self._attempts = attempts or Attempts()
+        self._attempts: Attempts = previous._attempts if previous else Attempts()
+        #: The source and destination of the latest inbound HTTP connections, by their local and remote address.
+        self.callers: LimitedMap[str, tuple[str, str]] = previous.callers if previous else LimitedMap(_CALLERS_MAX)
         self.unreadable = 0
         #: The services whose proxy has refused a request at a limit before routing it. Such a request has no flow.
         self.unrouted = set[tuple[str, proxy_limits.Limit]]()
@@ -118,6 +123,8 @@ class Lines:
                 self.unreadable += 1
                 continue
             if flow and min(counts) >= 0:
+                if "socket" in record and self.callers.get(socket := str(record["socket"])) != flow[1:3]:
+                    self.callers[socket[:_SOCKET_CHARS_MAX]] = flow.source, flow.destination
                 if (why := record.get("why")) and why != "via_upstream":
                     flow = self._with_limit(flow, str(why))
                 yield flow, (0, 0, 0, 0, 0) if is_open else counts

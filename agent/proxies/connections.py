@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import aclosing, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,11 +17,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.supervision.sockets import Ends, Selection
+from rostra.agent.proxies import idle_connections
 from rostra.agent.proxies.connection_rules import ends_of, other_sockets, peer_name
 from rostra.agent.proxies.denied_connections import BATCH_MAX, configuration_of, observe_reports, reset
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds.filters.open_connections import decode_chain
 from rostra.mesh.fields import Json
+from rostra.mesh.flows import UNKNOWN
 from rostra.mesh.gateways import GATEWAYS
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import log as _log
@@ -41,6 +43,8 @@ _AGAIN_OF_OLD_SERVER_S = 60.0
 _ROWS_MAX = 1000
 _OF_REPORT = ("direction", "source", "destination", "peer", "open", "bytes_sent", "bytes_received")
 COLUMNS = ("Proxy", "Direction", "Source", "Destination", "Peer", "Open", "BytesSent", "BytesReceived")
+#: See `FlowCollector.callers`.
+_Callers = Callable[[], Awaitable[Mapping[str, tuple[str, str]]]]
 log = _log.get("agent.proxies")
 
 
@@ -49,7 +53,7 @@ class Host(NamedTuple):
 
     `rows` describes the connections, and may be truncated. `open` is their total number, including any that `rows`
     omits. `silent` lists the proxies that did not respond. `of_envoy` lists the requested proxies that run on
-    an Envoy that does not report its connections.
+    an Envoy that does not report its connections, or that has idle ones which may match but whose caller is unknown.
     """
 
     open: int
@@ -68,13 +72,18 @@ async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, m
     Only proxies for which `may(service_name)` is true are asked.
     """
     proxies = [row for row in local_proxies(agent) if may(service_of(row))]
-    return await connections_of(agent.envoys, proxies, source, destination, ends)
+    return await connections_of(agent.envoys, proxies, source, destination, ends, agent.flows.callers)
 
 
 async def connections_of(
-    envoys: Envoys, proxies: list[ServiceRow], source: str = "", destination: str = "", ends: bool = False
+    envoys: Envoys,
+    proxies: list[ServiceRow],
+    source: str = "",
+    destination: str = "",
+    ends: bool = False,
+    callers: _Callers | None = None,
 ) -> Host:
-    """List or close the connections of these proxies, as `ask_proxies` does."""
+    """List or close the connections of these proxies, as `ask_proxies` does. Idle ones in Envoy need `callers`."""
     named = {source.lower(), destination.lower()} - {"", "*"}
     sidecars = [row for row in proxies if row.kind == SIDECAR]
     ids = [row.id for row in sidecars if envoys.runs_builtin(row.id) or not envoys.feed_of(row.id)]
@@ -88,11 +97,14 @@ async def connections_of(
         return await commands.give({"Source": source, "Destination": destination, "End": ends}) if commands else None
 
     of_builtin = asyncio.gather(*map(ask, ids))
-    replies, reported = await asyncio.gather(of_builtin, ask_envoys(envoys, reporting, source, destination, ends))
+    replies, reported = await asyncio.gather(
+        of_builtin, ask_envoys(envoys, reporting, source, destination, ends, callers)
+    )
+    of_envoy += sorted(reported.undecided) if reported else ()
     told = dict(zip(ids, replies))
     silent = {i for i in ids if told[i] is None} | (reporting if reported is None else set())
     own = [(i, *(row[key] for key in _OF_REPORT)) for i in ids for one in told[i] or () for row in one["connections"]]
-    rows: list[Any] = [row for row in (*own, *(reported or ())) if _is_row(row)]
+    rows: list[Any] = [row for row in (*own, *(reported.rows if reported else ())) if _is_row(row)]
     return Host(sum(row[5] for row in rows), tuple(sorted(silent)), tuple(of_envoy), tuple(rows))
 
 
@@ -159,21 +171,31 @@ def _is_row(row: object) -> bool:
 
 # List or close the connections of sidecars and gateways in Envoy, for `rostra connections`.
 #
-# They are found in Envoy's periodic reports, which omit idle HTTP connections and requests shorter than a second.
+# They are found in Envoy's periodic reports. Those omit idle HTTP connections: see `idle_connections.py`.
+
+
+class _Found(NamedTuple):
+    """Rows of `COLUMNS`, and the proxies with a further connection that may match."""
+
+    rows: list[tuple[Any, ...]]
+    undecided: set[str]
 
 
 async def ask_envoys(
-    envoys: Envoys, proxy_ids: Collection[str], source: str, destination: str, closes: bool
-) -> list[tuple[Any, ...]] | None:
-    """Return the rows (`connections.COLUMNS`) of these proxies' matching connections, and close them if `closes`.
+    envoys: Envoys, proxy_ids: Collection[str], source: str, destination: str, closes: bool, callers: _Callers | None
+) -> _Found | None:
+    """Return the matching connections of these proxies, and close them if `closes`.
 
     Return None if the reset fails.
     """
     if not proxy_ids:
-        return []
+        return _Found([], set())
     asked_us = time.time_ns() // 1000
     streams = dict[tuple[Ends, str], tuple[tuple[str, ...], int, int]]()
     both_sockets = set[Ends]()
+    busy = set[Ends]()
+    listeners = idle_connections.http_listeners(envoys, proxy_ids) if callers else {}
+    opened_before = await asyncio.to_thread(idle_connections.accepted_at, listeners)
 
     @cache
     def selected(encoded: str, uri: str) -> tuple[str, ...]:
@@ -181,10 +203,11 @@ async def ask_envoys(
         current = configuration_of(envoys, chain.proxy_id) if chain.proxy_id in proxy_ids else None
         peer = peer_name(current.snapshot, uri) if current else ""
         names = (peer, chain.destination) if chain.destination else (chain.service, peer)
-        matches = all(wanted.lower() in ("", "*", name.lower()) for wanted, name in zip((source, destination), names))
+        matches = all(map(_matches, (source, destination), names))
         return (chain.proxy_id, chain.direction, *names) if peer and matches else ()
 
     def observe(report: Json) -> None:
+        busy.add(ends_of(report))
         row = selected(report["chain"], report.get("caller") or report.get("callee") or "")
         # A client may already have reconnected, because the proxy at the other end was faster.
         if row and int(report["start"]) <= asked_us and len(streams) < BATCH_MAX:
@@ -196,6 +219,16 @@ async def ask_envoys(
 
     await observe_reports(envoys, observe)
     connections = {ends: stream[0] for (ends, _), stream in streams.items()}
+    undecided = set[str]()
+    if callers and opened_before:
+        still_open = await asyncio.to_thread(idle_connections.accepted_at, listeners)
+        idle = {ends: one for ends, one in still_open.items() if ends in opened_before and ends not in busy}
+        for ends, one in (await asyncio.to_thread(idle_connections.identified, idle, await callers())).items():
+            pairs = (source, one.source), (destination, one.destination)
+            if all(_matches(wanted, name) for wanted, name in pairs):
+                connections[ends] = (*one, ends[1][0])
+            elif all(name == UNKNOWN or _matches(wanted, name) for wanted, name in pairs):
+                undecided.add(one.proxy_id)
     if closes and connections:
         if await reset(envoys, Selection(both_sockets | connections.keys())) is None:
             return None
@@ -204,4 +237,10 @@ async def ask_envoys(
     for row, sent, received in streams.values():
         sizes[row].update(sent=sent, received=received)
     counts = Counter(connections.values())
-    return [(*row, counts[row], sizes[row]["sent"], sizes[row]["received"]) for row in sorted(counts)]
+    return _Found(
+        [(*row, counts[row], sizes[row]["sent"], sizes[row]["received"]) for row in sorted(counts)], undecided
+    )
+
+
+def _matches(wanted: str, name: str) -> bool:
+    return wanted.lower() in ("", "*", name.lower())

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
 
+from rostra.acl.intention import ANY
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.supervision.resets import request_reset
 from rostra.agent.envoy.supervision.sockets import Address, Ends, Selection, covers
@@ -27,6 +28,7 @@ from rostra.agent.proxies.connection_rules import (
     parse_reports,
 )
 from rostra.agent.registration.proxy_choice import service_of
+from rostra.agent.xds.authorization.rbac import source_suffix
 from rostra.agent.xds.filters.open_connections import Chain, decode_chain
 from rostra.agent.xds.traffic import Switchover
 from rostra.connect_proxy.hot_restart import DRAIN_S
@@ -64,7 +66,9 @@ async def close_denied_connections(envoys: Envoys) -> None:
         for observer in envoys.on_reports:
             observer(reports)
         if len(due) < BATCH_MAX and (
-            denied := stale_connections(envoys, reports) | authorizer.denied(reports, clock())
+            denied := stale_connections(envoys, reports)
+            | _denied_by_host(envoys, reports)
+            | authorizer.denied(reports, clock())
         ):
             due.update(denied)
             due_with_them.update(other for ends, other in other_sockets(reports).items() if ends in denied)
@@ -72,7 +76,7 @@ async def close_denied_connections(envoys: Envoys) -> None:
 
     def follow() -> None:
         try:
-            pipes.follow({envoys.directory / f"{name}.connections" for name in envoys.names})
+            pipes.follow({envoys.directory / f"{name}.connections" for name in envoys.running_names})
             envoys.reporting = envoys.names
         except OSError as error:
             problem = f"cannot read Envoy's open connections: {error}"
@@ -120,7 +124,7 @@ async def observe_reports(envoys: Envoys, observe: Callable[[Json], None]) -> No
 
 async def reset(envoys: Envoys, selection: Selection, only: str = "") -> set[Ends] | None:
     """Reset connections in all Envoys, or in the one named `only`. Return them, or None after reporting a failure."""
-    running = {feed.name for feed in envoys.feeds if feed.resets} & envoys.names
+    running = {feed.name for feed in envoys.feeds if feed.resets} & envoys.running_names
 
     async def in_envoy(name: str) -> set[Ends] | None:
         try:
@@ -143,6 +147,21 @@ def configuration_of(envoys: Envoys, proxy_id: str) -> Configuration | None:
             others = tuple(one.compiled.chains for one in feds if one.compiled and one.scope != fed.scope)
             return Configuration(fed.view.snapshot, fed.view.traffic, fed.compiled.chains, others, fed.compiled_s)
     return None
+
+
+def _denied_by_host(envoys: Envoys, reports: list[Json]) -> dict[Ends, Cause]:
+    """Return the connections that a host deny covers at proxies without a configuration. `Authorizer` has the rest."""
+    denies = envoys.configs.host_denies.current
+    found = {}
+    for report in reports if denies else ():
+        with suppress(*MALFORMED):
+            chain = decode_chain(report["chain"])
+            if chain.destination and configuration_of(envoys, chain.proxy_id) is None:
+                for deny in denies:
+                    is_from = deny.source == ANY or report["caller"].endswith(source_suffix(deny.source))
+                    if is_from and deny.covers(destination=chain.destination):
+                        found[ends_of(report)] = Cause(chain.proxy_id, f"host deny {deny}", deny.source)
+    return found
 
 
 def _why_closed(envoys: Envoys, chain: Chain) -> str:

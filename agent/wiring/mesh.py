@@ -20,6 +20,7 @@ from rostra.agent.proxies.draining import Drainer
 from rostra.agent.proxies.sidecars import Sidecars
 from rostra.agent.proxies.supervisor import find_processes, left_running
 from rostra.agent.proxies.trust_report import report_site_roots, report_trust_bundles
+from rostra.agent.proxies.unconfigured_envoys import DenyPatcher
 from rostra.agent.registration.leader_report import LeaderReport
 from rostra.agent.reload import Reload
 from rostra.agent.settings.table import GRPC_PORT
@@ -87,6 +88,7 @@ async def _listen_grpc(node: OwnNode, ports: AdsPorts, reload: Reload) -> None:
 def _start_tasks(tasks: Tasks, agent: Agent) -> None:
     envoys = agent.envoys
     tasks.supervise("denied connections of Envoy", partial(close_denied_connections, envoys))
+    tasks.supervise("host denies in unconfigured Envoys", DenyPatcher(envoys).run)
     tasks.supervise("draining proxies", Drainer(envoys).run)
     tasks.start("try Envoy", envoys.try_program())
     report = LeaderReport(REFUSED_TRAFFIC_REPORT)

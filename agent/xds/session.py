@@ -116,6 +116,7 @@ class _Sent(NamedTuple):
     at: float
     resources: Mapping[str, Encoded]
     is_trial: bool = False
+    is_override: bool = False
 
 
 class Session:
@@ -149,6 +150,7 @@ class Session:
         #: The name prefixes of draining proxies. A new listener with the address of one of theirs waits for it.
         self.draining: tuple[str, ...] = ()
         self._parked: set[str] = set()
+        self._overrides: dict[Key, Encoded] = {}
 
     def want(self, changes: Mapping[Key, Encoded | None], now: float) -> None:
         """Set the desired content of each resource in `changes`. A value of None schedules the resource's removal."""
@@ -196,6 +198,10 @@ class Session:
             self._resend_endpoints(name)
         others = self._wanted[kind] if kind in _WHOLE and not self._is_delta else {}
         return Update(kind, nonce, others | {name: trial})
+
+    def override(self, key: Key, encoded: Encoded) -> None:
+        """Replace a route or extension whose desired content is still `unknown`, until that content is known."""
+        self._overrides[key] = encoded
 
     def trial_answer(self, key: Key, nonce: str) -> str | None:
         """Return why Envoy rejected the trial that was sent with `nonce`, "" if it accepted it, or None if unknown."""
@@ -260,6 +266,8 @@ class Session:
                 self._again(*key)
         self._postponed = {key: until for key, until in self._postponed.items() if until > now}
         self._warming = {name: until for name, until in self._warming.items() if until > now}
+        while self._overrides:
+            yield self._overriding(*self._overrides.popitem(), now)
         for kind in KINDS if "" not in self.unknown else ():
             if kind in (LISTENERS, ROUTES) and now < self._warm_at():
                 return
@@ -297,6 +305,13 @@ class Session:
         others = (kind for kind in KINDS if kind != CLUSTERS)
         return self.has_all(*others) and not self._unanswered and self._changed[CLUSTERS] <= self._withheld.keys()
 
+    def _overriding(self, key: Key, encoded: Encoded, now: float) -> Update:
+        kind, name = key
+        nonce = str(next(self._nonces))
+        self._unanswered[nonce] = _Sent(kind, [], now, {name: encoded}, is_override=True)
+        self._again(*key)
+        return Update(kind, nonce, {name: encoded})
+
     def _leave(self, key: Key, now: float) -> None:
         self._going[key] = now if key[0] == LISTENERS else now + LINGER_S
         self.refused.pop(key, None)
@@ -323,6 +338,9 @@ class Session:
     def _note_active(self, sent: _Sent, asked: Asked) -> None:
         """Record what Envoy has after an update. Of a complete list, it rejects only the resources that it names."""
         error = asked.error
+        if sent.is_override:
+            self._active |= {(sent.kind, name): one for name, one in sent.resources.items() if not error}
+            return
         is_list = sent.kind in _WHOLE and not self._is_delta and error.startswith("Error adding/updating")
         for name in sent.resources.keys() & self._wanted[sent.kind].keys():
             key = sent.kind, name

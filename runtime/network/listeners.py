@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 
+_ESTABLISHED = "01"
 _LISTEN = "0A"
 
 
@@ -63,6 +64,20 @@ def tcp_listeners(*, stops_early: bool = False) -> Iterator[tuple[bytes, int, in
                     if stops_early:
                         break
                     continue
-                digits, _, port = columns[1].partition(":")  # 32-bit words in the host's byte order
-                words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
-                yield struct.pack(f"={len(words)}I", *words), int(port, 16), int(columns[7])
+                yield *_address(columns[1]), int(columns[7])
+
+
+def tcp_connections(ports: Container[int]) -> Iterator[tuple[tuple[bytes, int], tuple[bytes, int]]]:
+    """Yield the local and the remote end of each established TCP connection that has one of these local ports."""
+    for table in ("/proc/net/tcp", "/proc/net/tcp6"):
+        with suppress(OSError), open(table, encoding="ascii") as lines:
+            for columns in map(str.split, islice(lines, 1, None)):
+                if columns[3] == _ESTABLISHED and int(columns[1][-4:], 16) in ports:
+                    yield _address(columns[1]), _address(columns[2])
+
+
+def _address(column: str) -> tuple[bytes, int]:
+    """Return the packed IP address and the port in a column of the kernel's table."""
+    digits, _, port = column.partition(":")  # 32-bit words in the host's byte order
+    words = [int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)]
+    return struct.pack(f"={len(words)}I", *words), int(port, 16)

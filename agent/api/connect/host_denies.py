@@ -87,6 +87,7 @@ async def _change(request: Request, agent: Agent, is_wanted: bool) -> Response:
     outcome = await asyncio.shield(agent.envoys.tasks.start("store a host deny", store()))
     if isinstance(outcome, RostraError):
         raise outcome.detached()
+    agent.envoys.admit_running()
     deadline = monotonic() + CONFIRM_S
     while (unconfirmed := _unconfirmed(agent.envoys, deny)) and monotonic() < deadline:
         await asyncio.sleep(LOOK_S)
@@ -104,6 +105,7 @@ def _unconfirmed(envoys: Envoys, deny: HostDeny) -> list[str]:
         for row in (one.row for one in envoys.local.with_draining.values())
         if row.kind == TERMINATING or (row.kind == SIDECAR and deny.covers(destination=service_of(row)))
         if row.id not in envoys.configs.revocations.closed and not _is_current(envoys, row.id)
+        if not envoys.is_patched(row.id, deny)
     )
 
 

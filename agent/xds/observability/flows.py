@@ -5,7 +5,8 @@ linked site chooses and which Envoy escapes only in JSON. `line` has these tab-s
 A client controls only the last two. A request also has the key `why`, with the origin of its response.
 A listener that can refuse it adds `route_name` and `jwt`, and an HTTP/2 listener adds the keys of `DEADLINE`.
 `agent/flows/outcomes.py` reads those. An outbound request has the key `id`, which the lines of its failed attempts
-have as `attempt_of` (`agent/flows/repeats.py`).
+have as `attempt_of` (`agent/flows/repeats.py`). An inbound request has the key `socket`, with the addresses of its
+connection (`agent/proxies/idle_connections.py`).
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 
@@ -29,6 +30,7 @@ from rostra.mesh.paths import CHARS_MAX
 DEADLINE = {"grpc_timeout": "%REQ(GRPC-TIMEOUT):16%", "waited_ms": "%DURATION%"}
 _SIZES = "%BYTES_RECEIVED%\t%BYTES_SENT%"
 _REQUEST_ID = "%CONNECTION_ID% %REQ(X-REQUEST-ID):36%"
+_SOCKET = "%DOWNSTREAM_DIRECT_LOCAL_ADDRESS% %DOWNSTREAM_DIRECT_REMOTE_ADDRESS%"
 _OF_ATTEMPT = {
     "attempt_of": _REQUEST_ID,
     "flags": "%RESPONSE_FLAGS%",
@@ -76,8 +78,7 @@ def of_requests(
     causes = {"why": "%RESPONSE_CODE_DETAILS%"}
     if protocol != "http":
         causes |= DEADLINE
-    if not into:
-        causes["id"] = _REQUEST_ID
+    causes |= {"socket": _SOCKET} if into else {"id": _REQUEST_ID}
     if into or is_edge:
         causes |= {"route_name": "%ROUTE_NAME%", "jwt": jwt_reasons.OPERATOR}
     settings = _log(own, peer, took, tries, _SIZES, *about, *request, **causes) | _lives(own)
@@ -99,6 +100,16 @@ def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
     if settings and into and not is_plain:
         settings["access_log"][0]["filter"] = _AFTER_HANDSHAKE
     return settings | _lives(own)
+
+
+def of_limited_connections(own: Own, target: Json, site: str) -> list[Json]:
+    """Return the access loggers for the connections to `target` that `upstreams/connection_limit.py` refuses."""
+    named = f"{_name(qualified(site, target['Service']))}/{_name(target.get('ServiceSubset', ''))}"
+    settings = _log(own, "-", "0", "1", _SIZES, "dial", _name(own.service), _TO, "%RESPONSE_FLAGS%", named, "", "")
+    is_refused = holds(
+        "has(connection.termination_details) && connection.termination_details == 'connection_limit_reached'"
+    )
+    return [logger | {"filter": is_refused} for logger in settings.get("access_log", ())]
 
 
 def of_handshakes(own: Own, into: str = "", *, has_sites: bool) -> Json:

@@ -58,7 +58,10 @@ def _say_what_is_missing(response: Any) -> None:
         )
         note(f"{one['Node']}: {one['Proxy'] or 'its agent'} did not answer: {why}")
     for one in response["OfEnvoy"]:
-        note(f"{one['Node']}: {one['Proxy']} has listeners in an Envoy whose connections cannot be listed or closed")
+        note(
+            f"{one['Node']}: {one['Proxy']} may have further connections, which stay open. Either their caller is"
+            " unknown, so use -destination alone, or its Envoy cannot close any: see `rostra proxy status`"
+        )
 
 
 _FLAGS = (
@@ -93,7 +96,7 @@ COMMANDS = {
         _kill,
         _FLAGS,
         "agent",
-        f"{_TEXT} It is also 2 if a selected proxy has an Envoy whose connections the agent cannot reset.\n\n"
+        f"{_TEXT} It is also 2 if a selected connection of an Envoy may have stayed open.\n\n"
         "Give -source, -destination or both. A proxy closes connections only if the token has"
         " service:write on its service. Mesh gateways close none.",
         example="rostra connections kill -source=web -destination=db",

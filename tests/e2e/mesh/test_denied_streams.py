@@ -17,7 +17,21 @@ from tests.support.identity_provider import running_provider
 from tests.support.mesh.connections import UPGRADE, echoes, gets_closed
 from tests.support.mesh_entries import entry
 from tests.support.processes import ROSTRA, Agent, Processes, command_line, eventually, free_port, new_host
-from tests.support.traffic import ONE_THREAD, App, At, ask, caller, envoys_below, needs_envoy, serve, status, write
+from tests.support.traffic import (
+    ONE_THREAD,
+    App,
+    At,
+    ask,
+    caller,
+    envoys_below,
+    mesh_client,
+    needs_envoy,
+    over_tls,
+    reaches,
+    serve,
+    status,
+    write,
+)
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, needs_envoy]
 
@@ -89,6 +103,35 @@ def test_only_denied_streams_are_closed_also_in_a_draining_process(site: Site) -
     extension = {"Name": "builtin/ext-authz", "Arguments": {"Config": server}}
     write(agent, entry("service-defaults", "api", EnvoyExtensions=[extension]))
     assert gets_closed(web)
+
+
+def test_idle_connections_are_listed_and_killed_by_their_caller(site: Site) -> None:
+    agent = site.agent
+    public = serve(agent, "api", site.app)
+    (upstream,) = caller(agent, "web", "api")
+    reaches(upstream, "api")
+    idle = {name: over_tls(public, mesh_client(agent, name), "api") for name in ("intruder", "other")}
+    idle["web"] = HTTPConnection(*upstream, timeout=20)
+    for connection in idle.values():
+        assert ask(site.stack.enter_context(closing(connection))).status == 200
+
+    def asked(method: str, source: str) -> Any:
+        response = agent.api.request(method, f"/v1/connect/connections?source={source}", timeout_s=60).json()
+        return {(row["Direction"], row["Source"], row["Destination"]) for row in response["Connections"]}
+
+    eventually("it is listed", lambda: asked("GET", "intruder") == {("inbound", "intruder", "api")}, 20)
+    assert agent.said("connections", "kill", "-source=intruder") == "Connections ended: 1\n"
+    assert gets_closed(idle["intruder"].sock)
+    assert asked("DELETE", "web") == {("inbound", "web", "api"), ("outbound", "web", "api")}
+    assert gets_closed(idle["web"].sock)
+    assert ask(idle["other"]).status == 200
+
+    with closing(over_tls(public, mesh_client(agent, "intruder"), "api")) as unused:
+        done = agent.rostra("connections", "kill", "-source=intruder")
+        assert done.status == 2
+        assert "api-sidecar-proxy" in done.err
+        agent.said("connections", "kill", "-destination=api")
+        assert gets_closed(unused.sock)
 
 
 def test_terminating_gateway_closes_the_streams_of_a_denied_ingress_gateway(site: Site) -> None:

@@ -20,7 +20,19 @@ from tests.support.mesh.connections import UPGRADE, echoes, gets_closed
 from tests.support.mesh_entries import entry
 from tests.support.processes import ROSTRA, ProcessCluster, eventually, free_port
 from tests.support.releases import release
-from tests.support.traffic import ONE_THREAD, App, ask, caller, mesh_client, needs_envoy, serve, who, write
+from tests.support.traffic import (
+    ONE_THREAD,
+    App,
+    ask,
+    caller,
+    mesh_client,
+    needs_envoy,
+    over_tls,
+    serve,
+    status,
+    who,
+    write,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -294,3 +306,57 @@ def test_the_play_works_without_servers_and_names_unreachable_hosts(processes, t
     (directory / "a.json").write_text(json.dumps(settings | {"ports": {"http": agent.ports.http}}))
     monkeypatch.setattr(local_agent, "CONFIG_DIR", str(directory))
     assert main(["intention", "block", "-force", f"-http-addr={agent.api.address}", "a", "b"]) == 0, capsys.readouterr()
+
+
+@needs_envoy
+@pytest.mark.parametrize("shared", ["true", pytest.param("false", marks=pytest.mark.long)])
+def test_envoy_denies_although_its_agent_has_restarted_without_servers(processes, shared):
+    flags = ONE_THREAD, f'-hcl=proxy {{ tcp_engine = "envoy", shared = {shared} }}'
+    cluster = ProcessCluster(processes, ["s1"], ["c1"], *flags)
+    cluster.start()
+    cluster.wait_until_healthy()
+    client = cluster.agents["c1"]
+    client.process.stop()
+    processes.start([*ROSTRA, "connect", "proxies", f"-data-dir={client.data_dir}", f"-bind={client.host}"])
+    eventually("the unit runs", (client.data_dir / "proxies.lock").exists, 30)
+    cluster.start("c1")
+    eventually("the agent is ready", cluster.agents["c1"].is_registered, 30)
+    write(client, entry("service-defaults", "api", Protocol="http"))
+    contexts = {name: mesh_client(client, name) for name in ("web", "intruder")}
+    with ExitStack() as stack:
+        sidecars = [serve(client, name, stack.enter_context(closing(App(client.host, name)))) for name in ("api", "db")]
+
+        def opened(source):
+            return [stack.enter_context(closing(over_tls(at, contexts[source], "sidecar"))) for at in sidecars]
+
+        def served(source):
+            return [responder(connection) for connection in opened(source)]
+
+        def restart_agent():
+            cluster.agents["c1"].process.kill_tree()
+            cluster.start("c1")
+            eventually("the agent responds", lambda: client.api.get(f"{DENY}&local").status == 200, 30)
+
+        eventually("both respond", lambda: served("intruder") == ["api", "db"], 60, 0.2)
+        idle = opened("intruder")[0]
+        assert responder(idle) == "api"
+        kept, closed = ([websocket(one.sock) for one in opened(source)] for source in ("web", "intruder"))
+        cluster.agents["s1"].process.kill_tree()
+        restart_agent()
+        as_root(processes, client, "intention block intruder *")
+        assert responder(idle) == 403
+        assert served("intruder") == [403, None]
+        assert all(map(gets_closed, closed))
+        assert served("web") == ["api", "db"]
+        assert all(map(echoes, kept))
+        as_root(processes, client, "intention unblock intruder *")
+        assert served("intruder") == ["api", "db"]
+
+        as_root(processes, client, "intention block intruder db")
+        restart_agent()
+        assert served("intruder") == ["api", None]
+        cluster.start("s1")
+        eventually("the proxies are configured", lambda: (status(client, "db")["Envoy"] or {}).get("Current"), 60, 0.2)
+        as_root(processes, client, "intention unblock intruder db")
+        assert served("intruder") == ["api", "db"]
+        assert all(map(echoes, kept))
