@@ -1,15 +1,17 @@
-"""A deny rolls no canary back, even if the denied caller's token may not read intentions."""
+"""A client that leaves rolls no canary back. Nor does a deny, even if the caller's token may not read intentions."""
 
 from __future__ import annotations
 
 import itertools
-from contextlib import closing
+import socket
+from contextlib import closing, suppress
 
 import pytest
 
 from tests.support.acl_cluster import MANAGEMENT_TOKEN
 from tests.support.mesh_entries import all_http, entry, intentions
 from tests.support.processes import eventually, free_port, processes
+from tests.support.repeating import repeating
 from tests.support.traffic import ONE_THREAD, App, ask, caller, calling, needs_envoy, reaches, serve, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
@@ -45,7 +47,14 @@ def test_canary_is_judged_by_its_allowed_callers(is_healthy: bool) -> None:
         eventually("reports is refused in the handshake", lambda: "reset" in ask(reports).headers["x-rostra-reason"])
         new.status = itertools.cycle((200,) if is_healthy else (200, 500)).__next__
 
-        with calling(web, 0.02), calling(reports, 0.02):
+        def leave() -> None:
+            for request in (b"GET /events HTTP/1.1\r\n", b"POST /upload HTTP/1.1\r\ncontent-length: 9\r\n"):
+                with socket.create_connection(web, 60) as client, suppress(TimeoutError):
+                    client.settimeout(0.05)
+                    client.sendall(request + b"host: api\r\n\r\n")
+                    client.recv(1)
+
+        with calling(web, 0.02), calling(reports, 0.02), repeating(leave, pause_s=0.02):
             done = agent.rostra(
                 "traffic", "shift", "api", "v2", "100%", "-auto", "-step=50", "-every=3s", "-min-requests=5"
             )
