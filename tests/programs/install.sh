@@ -38,6 +38,10 @@ conda_install "$prefix" 'nomad>=1.11,<1.12' 'vault>=2.0,<2.1' 'traefik>=3.7,<3.8
 conda_install "$servers" 'nginx>=1.31,<1.32' 'postgresql>=18,<19' 'redis-server>=8.8,<8.9'
 pip_install "$servers/python" tests/programs/applications/served/requirements.txt
 
+# An S3 server that checks signatures, and its client.
+conda_install "$PWD/.peers/s3" 'seaweedfs>=4.18,<4.19'
+pip_install "$PWD/.peers/s3/python" tests/programs/object_store/requirements.txt
+
 # The first two packages are for Nomad's bridge networking, which sidecars and gateways use.
 if ! ls /usr/lib/cni/bridge /usr/sbin/iptables-legacy /usr/sbin/haproxy /usr/sbin/collectd >/dev/null 2>&1; then
     set -- containernetworking-plugins iptables haproxy collectd-core
@@ -55,12 +59,12 @@ pip_install "$prefix/python" $receivers/requirements.txt
 # The OpenAPI validator, client generator and fuzzer. They bring rich, which structlog would import in every agent.
 pip_install "$prefix/openapi" tests/programs/openapi-requirements.txt
 
-# oidc-provider and statsd.
+# oidc-provider, statsd and Express.
 if ! cmp -s $receivers/package-lock.json $receivers/node_modules/.installed; then
     if command -v npm >/dev/null; then
         npm ci --prefix $receivers --omit=optional --ignore-scripts --silent --no-audit --no-fund
         cp $receivers/package-lock.json $receivers/node_modules/.installed
     else
-        echo "npm is not on the PATH: the tests with oidc-provider and statsd will skip" >&2
+        echo "npm is not on the PATH: the tests with oidc-provider, statsd and Express will skip" >&2
     fi
 fi

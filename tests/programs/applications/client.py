@@ -78,7 +78,7 @@ def read_response(reader: BinaryIO, *, has_body: bool = True) -> Seen:
     seen["interim responses"] = interim
     if not has_body or seen["status"] in ("closed", "101", "204", "304"):
         return seen
-    if "response header transfer-encoding" in seen:
+    if "chunked" in str(seen.get("response header transfer-encoding")):
         body = b"".join(iter(lambda: read_chunk(reader), b""))
         seen["response trailers"] = _read_headers(reader) or None
     else:

@@ -26,31 +26,32 @@ def status(mesh: str, exchange: str, **where: str) -> Change:
 
 ABSENT = "None"
 EDGE = "api|ingress"
-NORMALIZED = {
-    "/a/./b/../c": "/a/c",
-    "/a/%2e%2e/b": "/b",
-    "/a/..;/b": "/b",
-    "/a\\b": "/a/b",
-    "/%7Ea%41": "/~aA",
-    "/{a}|[b]^": "/%7Ba%7D%7C[b]%5E",
-}
 
 DIFFERENCES = {
-    "Slow response": [status("504", "/slow")],
-    "Unread request body": [
+    "No response": [Change("status", "closed", "503", "crash")],
+    "Early close": [status("closed", "half-close")],
+    "Early response": [
         status("(413|503|closed| )+", "unread POST", server="gunicorn", path=".*"),
         status("413.*", "unread POST", path=".*"),
     ],
-    "Half-close": [status("closed", "half-close")],
-    "No response": [Change("status", "closed", "503", "crash")],
     "Malformed response": [status("502", "/chunked-twice|/length-twice|/space-in-name")],
+    "204 with a body": [status("502", "/204-with-body")],
+    "Other transfer codings": [status("502", "/identity|/gzip-chunked"), status("501", "gzip, chunked POST")],
     "Ambiguous request": [status("400", "length and chunks|target /a#b|target /a%00b|lower-case method")],
     "Unencoded URL": [status("400", "raw UTF-8")],
+    "Large headers": [status("431", "64,000-byte header")],
     "Request without a path": [status("404", r"OPTIONS \*|CONNECT")],
     "Other upgrades": [
         status("200", "upgrade to SPDY"),
         Change("request header (upgrade|http2-settings)", mesh=ABSENT, exchange="offer of h2c"),
     ],
+    "Ignored WebSocket offer": [
+        Change(
+            "response (body|(header|spelling) (content-length|x-rostra-reason))", exchange="ignored WebSocket offer"
+        ),
+        Change("response spelling .*", mesh="[^A-Z]+", exchange="ignored WebSocket offer"),
+    ],
+    "WebSocket offer with a body": [Change("responds", exchange="WebSocket offer with a body")],
     "No 100 Continue": [
         Change("was asked|interim responses", exchange="100-continue", server="nginx-http2", path=".*")
     ],
@@ -59,7 +60,6 @@ DIFFERENCES = {
         Change("concurrent streams", mesh="100", path=EDGE),
         Change("concurrent streams", mesh="10000"),
     ],
-    "Normalized path": [Change("request target", *map(re.escape, pair)) for pair in NORMALIZED.items()],
     "Request line": [
         Change("request version", "1.0", "1.1"),
         Change("request header host", ABSENT, "none"),
@@ -76,8 +76,9 @@ DIFFERENCES = {
         Change("request header x-envoy-external-address", ABSENT, path=EDGE),
         Change("response header x-envoy-upstream-service-time", ABSENT),
     ],
-    "Invalid referer": [Change("request header referer", ".*#.*", ABSENT)],
+    "Invalid referer": [Change("request header referer", ".*[#_@\x80-\xff].*", ABSENT)],
     "Repeated headers": [Change(r"\w+ header (accept|vary|cache-control|server)", "[^,]+\n[^,]+", "[^,]+,[^,]+")],
+    "Repeated single-value headers": [Change(r"\w+ header (content-type|location)", "[^,]+\n[^,]+", "[^,]+,[^,]+")],
     "Hop-by-hop headers": [Change(r"\w+ (header|spelling) (connection|keep-alive|te|x-hop)")],
     "Framing": [
         Change("request header content-length", ABSENT, "0"),

@@ -37,6 +37,7 @@ from tests.support.traffic import At
 Exchange = Callable[[At], Seen]
 MIB = random.Random(0).randbytes(1 << 20)
 CHUNKED = "Transfer-Encoding: chunked"
+OFFER = ("Connection: Upgrade", "Upgrade: websocket")
 MANY_HEADERS = [f"x-{n}: {n}" for n in range(110)]
 
 
@@ -124,6 +125,14 @@ def truncated(at: At) -> Seen:
     return {"is complete": False}
 
 
+def offer_with_body(at: At) -> Seen:
+    """Offer a WebSocket to a server that ignores the offer, and reads the body before it responds."""
+    with connect(at) as (connection, _), DefaultSelector() as selector:
+        connection.sendall(request("POST /", *OFFER, body=b"data"))
+        selector.register(connection, EVENT_READ)
+        return {"responds": bool(selector.select(5))}
+
+
 def stream_limit(at: At) -> Seen:
     """Read the limit from the server's HTTP/2 settings."""
     client = H2Connection()
@@ -201,6 +210,9 @@ WEB = {
     "referer": http("GET /", "Referer: https://example.com/a?b"),
     "referer with a fragment": http("GET /", "Referer: https://example.com/#/a"),
     "referer of an app": http("GET /", "Referer: android-app://com.example.shop/"),
+    "referer with an underscore": http("GET /", "Referer: http://my_shop/a"),
+    "referer with a user": http("GET /", "Referer: http://me@example.com/a"),
+    "referer outside ASCII": http("GET /", "Referer: http://example.com/café"),
     "tracing": http("GET /", "X-Request-Id: 7", f"traceparent: 00-{'1' * 32}-{'2' * 16}-01", "x-b3-sampled: 1"),
     "forwarded": http("GET /", "X-Forwarded-For: 192.0.2.1", "X-Forwarded-Proto: https", "X-Forwarded-Host: a"),
     "Envoy's headers": http("GET /", "x-envoy-original-path: /a", "x-envoy-max-retries: 0"),
@@ -235,6 +247,7 @@ EXCHANGES: dict[str, dict[str, Exchange]] = {
         **PYTHON_ONLY,
         **NOT_NGINX,
         "half-close": partial(send, request("POST /", body=b"data"), half_close=True),
+        "WebSocket offer with a body": offer_with_body,
     },
     "uvicorn": {
         **WEB,
@@ -250,8 +263,12 @@ EXCHANGES: dict[str, dict[str, Exchange]] = {
         **WEB,
         **LARGE,
         **NOT_NGINX,
-        **{path: http(f"GET {path}") for path in ("/early-hints", "/processing", "/until-close", "/slow")},
+        **{path: http(f"GET {path}") for path in ("/early-hints", "/processing", "/until-close")},
         **{path: http(f"GET {path}") for path in ("/chunked-twice", "/length-twice", "/space-in-name")},
+        **{path: http(f"GET {path}") for path in ("/identity", "/gzip-chunked", "/204-with-body", "/location-twice")},
+        "gzip, chunked POST": http("POST /", "Transfer-Encoding: gzip, chunked", then=chunks(b"data", b"")),
+        "Content-Type twice": http("POST /", *["Content-Type: text/plain"] * 2, size=4),
+        "ignored WebSocket offer": http("GET /no-upgrade", *OFFER),
         "truncated response": truncated,
         "state of a connection": repeated(5, http("GET /login")),
         "crash": http("POST /crash"),
@@ -280,6 +297,7 @@ EXCHANGES: dict[str, dict[str, Exchange]] = {
         "HTTP/2 client": post_over_http2,
         "100-continue": partial(expect_continue, wait_s=2),
     },
+    "default-header-limit": {"64,000-byte header": http("GET /", "Authorization: Negotiate " + "a" * 64_000)},
     "large-headers": {
         "70 KB cookie": http("GET /", "Cookie: a=" + "b" * 70_000),
         "70 KB URL": http("GET /?" + "a" * 70_000),

@@ -70,6 +70,8 @@ def start_servers(processes: Processes, names: Iterable[str], replies: Mapping[s
         servers[name] = Server(name, ports[name], {"Protocol": "http"} | defaults, process)
     for name in servers:
         eventually(f"{name} listens", partial(socket.create_connection, (LOOPBACK, ports[name])), WAIT_S).close()
+    if server := servers.get("large-headers"):
+        servers["default-header-limit"] = server._replace(name="default-header-limit", defaults={"Protocol": "http"})
     if "nginx" in servers:
         servers["nginx-http2"] = servers["nginx"]._replace(name="nginx-http2", defaults={"Protocol": "http2"})
     return servers

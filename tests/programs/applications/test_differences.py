@@ -14,6 +14,7 @@ import pytest
 from tests.programs.applications.differences import DIFFERENCES, changes, name_of
 from tests.programs.applications.exchanges import EXCHANGES, REPLIES, WEB
 from tests.programs.applications.paths import Paths
+from tests.programs.applications.permitted import PERMITTED
 from tests.programs.applications.servers import SERVERS, needs_servers, start_servers
 from tests.programs.isolation import isolated_network
 from tests.support.marks import long_except
@@ -23,7 +24,14 @@ from tests.support.traffic import needs_envoy
 pytestmark = [pytest.mark.programs, needs_envoy, needs_servers]
 
 CASES = [(server, name) for server in EXCHANGES for name in EXCHANGES[server]]
-EXPENSIVE = ("/slow", "unread POST", "/reply/5-MB", "3 MB POST", "truncated response", "transaction")
+EXPENSIVE = (
+    "WebSocket offer with a body",
+    "unread POST",
+    "/reply/5-MB",
+    "3 MB POST",
+    "truncated response",
+    "transaction",
+)
 #: The exchanges that all web servers have in common go only to Node.js, whose application sees the most details.
 SHORT_FORM = [
     (server, name) for server, name in CASES if name not in EXPENSIVE and (server == "node" or name not in WEB)
@@ -67,4 +75,4 @@ def test_each_listed_difference_still_occurs(site):
 
 def test_manual_lists_each_difference_once():
     page = (REPO / "docs/reference/applications.md").read_text()
-    assert re.findall(r"(?m)^\| (?!Difference |--- )(.+?) \|", page) == list(DIFFERENCES)
+    assert re.findall(r"(?m)^\| (?!Difference |--- )(.+?) \|", page) == list(PERMITTED | DIFFERENCES)

@@ -43,7 +43,11 @@ const routes = {
     response.addTrailers({ "x-checksum": "abc" });
     response.end("data");
   },
-  "/slow": (request, response) => setTimeout(() => response.end("late"), 25000),
+  "/tokens": (request, response) => {
+    response.writeHead(200, { "Content-Type": "text/event-stream" });
+    for (let n = 0; n < 60; n++) setTimeout(() => response.write(`data: ${n}\n\n`), n * 500);
+    setTimeout(() => response.end(), 30000);
+  },
   "/login": (request, response) => {
     response.end(request.socket.user ?? "anonymous");
     request.socket.user = "alice";
@@ -51,6 +55,10 @@ const routes = {
   "/truncated": raw("Transfer-Encoding: chunked\r\n\r\n4\r\ndata\r\n"),
   "/space-in-name": raw("Bad Name: 1\r\n\r\n"),
   "/length-twice": raw(`${"Content-Length: 4\r\n".repeat(2)}\r\ndata`),
+  "/identity": raw("Transfer-Encoding: identity\r\n\r\ndata"),
+  "/gzip-chunked": raw("Transfer-Encoding: gzip, chunked\r\n\r\n4\r\ndata\r\n0\r\n\r\n"),
+  "/location-twice": raw(`${"Location: /a\r\n".repeat(2)}Content-Length: 0\r\n\r\n`),
+  "/204-with-body": (request) => request.socket.end("HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\n{}"),
   "/duplex": (request, response) => request.pipe(response),
   "/crash": (request) => request.socket.destroy(),
   "/until-close": raw("\r\ndata"),
@@ -65,6 +73,7 @@ const server = http.createServer((request, response) => {
 });
 server.on("upgrade", (request, socket) => {
   socket.on("error", () => {});
+  if (request.url === "/no-upgrade") return raw("X-Shop: 1\r\nContent-Length: 4\r\n\r\ndata")(request);
   socket.write(`HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: ${request.headers.upgrade}\r\n\r\n`);
   socket.pipe(socket);
 });

@@ -3,6 +3,7 @@
 /reply/NAME  the response NAME of replies.json, without reading the request's body
 /events      an event stream that lasts until the client leaves
 /order/ID    logs the ID, then responds like any other path
+/git/...     the repositories in the directory `git`, through git's CGI program (gunicorn only)
 other paths  describe the request in JSON
 """
 
@@ -10,6 +11,7 @@ import hashlib
 import json
 import os
 import select
+import subprocess
 from pathlib import Path
 
 REPLIES = json.loads(Path("replies.json").read_text())
@@ -25,8 +27,22 @@ def describe(body, **request):
     return {"status": 200, "reason": "OK", "headers": headers, "body": text, "repeat": 1}
 
 
+def git(environ, start_response):
+    variables = {name: value for name, value in environ.items() if name.isupper()}
+    variables |= {"PATH": os.environ["PATH"], "GIT_PROJECT_ROOT": os.getcwd(), "GIT_HTTP_EXPORT_ALL": "1"}
+    body = environ["wsgi.input"].read()
+    done = subprocess.run(["git", "http-backend"], input=body, env=variables, stdout=subprocess.PIPE, check=False)
+    head, _, body = done.stdout.partition(b"\r\n\r\n")
+    headers = dict(line.split(": ", 1) for line in head.decode().splitlines())
+    start_response(headers.pop("Status", "200 OK"), list(headers.items()))
+    yield body
+
+
 def wsgi(environ, start_response):
     target = environ["RAW_URI"]
+    if target.startswith("/git/"):
+        yield from git(environ, start_response)
+        return
     if target == "/events":
         start_response("200 OK", EVENTS)
         has_left = False
