@@ -145,7 +145,7 @@ class Connection:
 
 
 class Players:
-    """Plays both ends of exchanges. A request's path is the number of its exchange, from which the server has the script."""
+    """Plays both ends of exchanges. A request's path is the number of its exchange, which has the script."""
 
     def __init__(self) -> None:
         self._exchanges: list[Exchange] = []
@@ -193,7 +193,8 @@ class Players:
         await asyncio.sleep(script.pause("request head").total_s)
         await connection.send(head[20:])
         if script.ending in scripts.TUNNELS:
-            return await _call_tunnel(connection, exchange)
+            await _call_tunnel(connection, exchange)
+            return
         with suppress(ConnectionError):  # a response may have arrived before the reset
             is_cut = script.ending == scripts.LEAVES_UPLOAD
             pause = script.pause("client writes")
@@ -204,7 +205,8 @@ class Players:
             await _wait_unless_refused(exchange.has_request, connection)
             await asyncio.sleep(script.pause("handler").total_s)
         if script.ending in (scripts.NO_WAIT, scripts.LEAVES_UPLOAD, scripts.LEAVES_WAITING):
-            return connection.close(resets=script.resets)
+            connection.close(resets=script.resets)
+            return
         if script.ending == scripts.HALF_CLOSE:
             connection.socket.shutdown(socket.SHUT_WR)
         headers = await _read_response_head(connection, exchange)

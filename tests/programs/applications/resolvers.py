@@ -51,7 +51,7 @@ class Service(NamedTuple):
 
 
 def draw_services(random: Random, limit: int) -> list[Service]:
-    """Return a service for each kind of failover. One has failed over, and another has sessions on several instances."""
+    """Return a service for each kind of failover. One has failed over, and another has session affinity."""
     down = random.choice(FAILOVERS[1:])
     sticky = random.choice([failover for failover in FAILOVERS if failover != down])
     return [

@@ -60,7 +60,8 @@ def test_response_that_streams_for_30_s_arrives_whole(site):
         with open_url(f"{url}/tokens", timeout=TIMEOUT_S) as response:  # without `Accept: text/event-stream`
             return [line.strip() for line in response if line.strip()]
 
-    assert on_each_path(site, "node", read_tokens) == dict.fromkeys(site.at, [b"data: %d" % n for n in range(60)])
+    tokens = [b"data: %d" % number for number in range(60)]
+    assert on_each_path(site, "node", read_tokens) == dict.fromkeys(site.at, tokens)
 
 
 @needs(shutil.which("git") or "git")
