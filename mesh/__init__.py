@@ -9,6 +9,7 @@ merge.py         merges central defaults into a proxy's registration; `proxy_con
 route_defaults.py  chooses the timeouts and retries of a route
 authorizers.py   finds authorization services that would call themselves
 gateways.py      binds routes to listeners; `hosts.py` compares host names
+client_networks.py  the client addresses that a route refuses
 virtual.py       virtual IPs for transparent proxies
 rollout.py       canary weights and rollback conditions
 explain.py       explains why a call is allowed or denied

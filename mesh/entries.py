@@ -139,7 +139,7 @@ def field_of_level_8(entry: Json) -> str:
 
 def field_of_level_12(entry: Json) -> str:
     """Name a field of the entry that servers below feature level 12 cannot store, or return ""."""
-    return ROUTE_DEFAULTS if ROUTE_DEFAULTS in entry else ""
+    return ROUTE_DEFAULTS if ROUTE_DEFAULTS in entry else gateways.filter_of_level_12(entry)
 
 
 def without_zeros_of_level_8(entry: Json) -> Json:

@@ -165,7 +165,6 @@ EXPOSE_SUPPORT = Support(ENVOY_SIDECARS, moves=True)
 
 # -- HTTP -------------------------------------------------------------------------------------------------------------
 
-REQUEST_TIMEOUT_NS = 0
 ROUTE_DEFAULTS = "RouteDefaults"
 #: RFC 9110, 5.6.2.
 _TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
