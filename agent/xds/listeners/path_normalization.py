@@ -53,7 +53,7 @@ def _reads_path(value: object) -> bool:
     """Return whether a part of a route configuration compares or rewrites the path."""
     if isinstance(value, list | tuple):
         return any(map(_reads_path, value))
-    if not isinstance(value, dict) or value.get("name") in _HTTPS_REDIRECTS:
+    if not isinstance(value, dict) or ("match" in value and value.get("name") in _HTTPS_REDIRECTS):
         return False
     if value.get("name") == ":path":
         return value.get("string_match") != {"prefix": "/"}

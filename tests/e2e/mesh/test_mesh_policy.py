@@ -223,6 +223,18 @@ def test_file_errors_name_line_and_column(agent: Agent, tmp_path: Path) -> None:
     assert [one["locations"][0]["physicalLocation"]["region"]["startLine"] for one in run["results"]] == [6, 4]
 
 
+def test_lint_names_a_stored_list_of_allows_that_falls_back_to_a_deny(agent: Agent, tmp_path: Path) -> None:
+    allows = intentions("db", web=[permission("allow", PathExact="/public")], any="deny")
+    done = agent.rostra("config", "apply", files(tmp_path, entry("service-defaults", "db", Protocol="http"), allows))
+    assert "default policy" not in done.err
+
+    (note,) = json.loads(agent.said("intention", "lint", "-format=json"))
+
+    assert note["Where"] == "service-intentions/db"
+    assert note["Message"] == "web => db: since 0.8, a request that matches no permission gets the deny of * => db"
+    assert agent.rostra("intention", "explain", "-method=DELETE", "-path=/admin", "web", "db").status == 1
+
+
 def test_a_plan_is_the_same_against_the_cluster_its_snapshot_and_its_files(agent: Agent, tmp_path: Path) -> None:
     http = entry("service-defaults", "db", Protocol="http")
     old = files(tmp_path / "old", http, intentions("db", web="allow", job="deny"))

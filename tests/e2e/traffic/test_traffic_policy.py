@@ -33,6 +33,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
 PIECES = r"/ / / . .. admin keys x ; ;a %2f %2F %2e %5c \ %25 %252e %3b %3f %00 %23 %61dmin %32%65 % %0a"
 HTTP = [entry("service-defaults", name, Protocol="http") for name in "abd"]
+RAW_PATHS = entry(
+    "mesh", "mesh", HTTP={"Incoming": {"RequestNormalization": {"InsecureDisablePathNormalization": True}}}
+)
 
 
 @dataclass
@@ -54,13 +57,13 @@ class Guarded:
             return [ask(connection, one.path, one.method, **its).status == 200 for one, its in zip(requests, headers)]
         return [False] * len(requests)
 
-    def permit(self, *permissions: Any) -> list[Any]:
+    def permit(self, *permissions: Any, normalizes: bool = True) -> list[Any]:
         """To `b` at `a`, in force when this returns."""
         mark = {"Name": "x-mark", "Exact": str(hash(repr(permissions)))}
         given = intentions(
             "a", b=[permission("deny", Header=[mark]), *permissions, permission("allow", Methods=["TRACE"])]
         )
-        write(self.agent, *HTTP, given, only=True)
+        write(self.agent, *HTTP, given, *([] if normalizes else [RAW_PATHS]), only=True)
 
         def is_in_force() -> bool:
             with self.connect() as connection:
@@ -111,11 +114,20 @@ def test_envoy_decides_as_acl_does(guarded: Guarded, seed: int) -> None:
     assert len(outcomes) == 3  # pairs that may send all, nothing, and some
 
 
+def test_source_that_a_wildcard_list_covers_keeps_its_own_deny_of_unmatched_requests(guarded: Guarded) -> None:
+    public = intentions("a", any=[permission("allow", PathExact="/public")])
+    write(guarded.agent, *HTTP, public, intentions("*", b="deny"), only=True)
+    requests = [HttpRequest(path="/public"), HttpRequest(path="/other")]
+    wanted = [[True, False], [True, guarded.default_allow]]
+    eventually("Envoy tells them apart", lambda: [guarded.passes(one, "a", requests) for one in "bd"] == wanted)
+
+
 @pytest.mark.parametrize("action", ["deny", "allow"])
 @pytest.mark.parametrize("match", [{"PathPrefix": "/admin/"}, {"PathExact": "/admin/keys"}, {"PathRegex": "/admin/.*"}])
 def test_path_is_denied_if_any_interpretation_is_denied(guarded: Guarded, action: str, match: Any) -> None:
+    """Under the default policy allow, Envoy does not normalize, as on a connection that is older than the rule."""
     rest = permission("allow" if action == "deny" else "deny", PathPrefix="/")
-    rules = guarded.permit(permission(action, **match), rest)
+    rules = guarded.permit(permission(action, **match), rest, normalizes=not guarded.default_allow)
     chance = Random(1)
     pieces = PIECES.split()
     odd = [

@@ -125,6 +125,14 @@ def test_stream_is_closed_only_if_its_report_shows_that_it_is_denied(action, rul
     assert authorizer.denied(report(caller=uri("web")), 0)
 
 
+@pytest.mark.parametrize(("path", "is_closed"), [("/public", False), ("/other", True)])
+def test_stream_that_no_allow_matches_is_closed_by_a_wildcard_deny(path, is_closed) -> None:
+    allows = HttpIntention("web", "db", "deny", ({"Action": "allow", "HTTP": {"PathExact": "/public"}},))
+    authorizer = authorizer_of(configured(allows, HttpIntention("*", "*", "deny")))
+    request = {"caller": uri("web"), "method": "GET", "path": path, "jwt": " -", "tries": 1}
+    assert bool(authorizer.denied(report(INBOUND._replace(is_http=True), **request), 0)) == is_closed
+
+
 @pytest.mark.parametrize(
     ("kind", "callee", "is_closed"),
     [("connect-proxy", None, True), ("connect-proxy", uri("api"), False), ("ingress-gateway", uri("api"), True)],

@@ -60,6 +60,15 @@ def test_a_plan_says_where_it_cannot_be_complete(rostra_cli: Any, tmp_path: Path
     assert rules == ["may-differ" if may_differ else "newly-allowed"]
 
 
+def test_lint_notes_a_deny_that_covers_more_than_in_consul_and_still_passes(rostra_cli: Any, tmp_path: Path) -> None:
+    directory = files(tmp_path, all_http(), intentions("db", web=[permission("deny", PathExact="/secret")]))
+    done = rostra_cli("intention", "lint", "-default=allow", directory)
+    assert done.status == 0
+    assert ": note: stricter: web => db: since 0.8, Permissions[0] denies /secret whatever the case" in done.out
+    assert 'failures="0"' in rostra_cli("intention", "lint", "-format=junit", directory).out
+    assert rostra_cli("intention", "lint", "-default=deny", directory).out == "No findings in 2 entries\n"
+
+
 def test_list_prints_the_entries_as_json_on_request(rostra_cli: Any, agent: Any) -> None:
     entries = [entry("service-defaults", "api", Protocol="http")]
     agent.on("GET", "/v1/config/service-defaults", entries)
