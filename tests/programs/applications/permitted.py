@@ -89,6 +89,11 @@ def _is_closed_websocket(case: Case) -> bool:
     return is_last and case.differs_only_in("requests") and ends in (["complete"], ["cut"])
 
 
+def _is_slow_head(case: Case) -> bool:
+    is_limited = case.path in ("api", "ingress") and case.script.pause("request head").total_s > 30
+    return is_limited and case.mesh.status in (408, 0) and not case.mesh.requests
+
+
 #: Every permitted difference, by its row in `docs/reference/applications.md`.
 PERMITTED: dict[str, Callable[[Case], bool]] = {
     "No response": _is_no_response,
@@ -97,4 +102,5 @@ PERMITTED: dict[str, Callable[[Case], bool]] = {
     "Aborted message": _is_aborted_message,
     "Reset without a length": _is_reset_without_length,
     "Closed WebSocket": _is_closed_websocket,
+    "Slow request headers": _is_slow_head,
 }

@@ -160,13 +160,13 @@ class Sites:
                 {"Failover": {"*": {"Targets": [primary, standby]}}} if service.failover else {"Redirect": primary}
             )
             name = f"{service.name}-remote"
-            write(self._far, entry("service-resolver", name, LoadBalancer=BALANCERS[service.balancer], **targets))
+            write(self._far, entry("service-resolver", name, **_settings(service), **targets))
             upstreams[service] = {"DestinationName": name}
         self._add_caller(self._far, "mesh", upstreams)
 
 
 def _resolver(service: Service, suffix: str) -> dict[str, Any]:
-    fields: dict[str, Any] = {"LoadBalancer": BALANCERS[service.balancer]}
+    fields = _settings(service)
     if service.has_subsets:
         fields["Subsets"] = {role: {"Filter": f'Service.Meta.role == "{role}"'} for role in ("primary", "standby")}
         fields["DefaultSubset"] = "primary"
@@ -178,6 +178,11 @@ def _resolver(service: Service, suffix: str) -> dict[str, Any]:
     if service.failover:
         fields["Failover"] = {"*": {"Targets": [targets[service.failover]]}}
     return entry("service-resolver", service.name + suffix, **fields)
+
+
+def _settings(service: Service) -> dict[str, Any]:
+    """On a busy machine, hundreds of handshakes at once take longer than the default `ConnectTimeout`."""
+    return {"LoadBalancer": BALANCERS[service.balancer], "ConnectTimeout": f"{WAIT_S}s"}
 
 
 def _limits(service: Service) -> dict[str, int]:

@@ -28,7 +28,7 @@ _TRANSFERS = ("client writes", "server reads", "server writes", "client reads")
 _PLACES = ("idle connection", "request head", "handler", *_TRANSFERS)
 #: Where an exchange can be slow, by its ending. A set of scripts has each ending with each of its places.
 PLACES = {
-    COMPLETE: (*_PLACES, "client reads", "client reads"),
+    COMPLETE: _PLACES,
     CRASH: ("handler", "server reads", "idle connection"),
     ABORT: ("server writes", "client reads"),
     EARLY: ("client writes", "server reads"),
@@ -77,8 +77,9 @@ class Script(NamedTuple):
 
 
 def draw_scripts(random: Random, pauses_s: Sequence[float]) -> list[Script]:
-    """Return a script for each ending and each place at which it can be slow."""
-    return [_draw(random, ending, place, pauses_s) for ending, places in PLACES.items() for place in places]
+    """Return a script for each ending and each place at which it can be slow. The usual two places get every pause."""
+    found = [_draw(random, ending, place, pauses_s) for ending, places in PLACES.items() for place in places]
+    return found + [_draw(random, COMPLETE, place, [one]) for place in ("handler", "client reads") for one in pauses_s]
 
 
 def draw_failures(random: Random) -> list[Script]:

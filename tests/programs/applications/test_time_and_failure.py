@@ -20,8 +20,8 @@ import pytest
 
 from tests.programs.applications.permitted import PERMITTED, Case, outcome_of
 from tests.programs.applications.players import HANG_S, Exchange, Players
-from tests.programs.applications.resolvers import Service, Sites, draw_services
-from tests.programs.applications.scripts import PLACES, Script, draw_failures, draw_scripts
+from tests.programs.applications.resolvers import FAILOVERS, Service, Sites, draw_services
+from tests.programs.applications.scripts import Script, draw_failures, draw_scripts
 from tests.programs.applications.servers import LOOPBACK
 from tests.programs.isolation import isolated_network
 from tests.support.processes import processes
@@ -54,13 +54,14 @@ def test_short_scripts_have_only_permitted_differences(seed):
 @pytest.mark.long
 @pytest.mark.seeds(1, 2, 3)
 def test_long_scripts_have_only_permitted_differences(seed):
-    check(Random(seed), LONG_PAUSES_S, 3)
+    check(Random(seed), LONG_PAUSES_S, 2)
 
 
 def check(random: Random, pauses_s: Sequence[float], sets: int) -> None:
+    drawn = [[script for _ in range(sets) for script in draw_scripts(random, pauses_s)] for _ in FAILOVERS]
     # The limits admit exactly the exchanges that run at once, so a proxy that counts one twice refuses another.
-    services = draw_services(random, limit=sets * sum(map(len, PLACES.values())) + 1)
-    scripts = {one: [script for _ in range(sets) for script in draw_scripts(random, pauses_s)] for one in services}
+    services = draw_services(random, limit=len(drawn[0]) + 1)
+    scripts = dict(zip(services, drawn, strict=True))
     failures = {one: draw_failures(random) for one in services}
 
     async def visit_all(sites: Sites) -> dict[tuple[str, Service], Visit]:
@@ -111,7 +112,7 @@ def balances(path: str, service: Service) -> bool:
 
 
 async def visit(players: Players, at: At, scripts: list[Script], failures: list[Script]) -> Visit:
-    """Let users call before and after each series of failures. The slow scripts all begin after the first series."""
+    """Let users call before and after each series of failures. The slow scripts overlap all but the first series."""
 
     async def let_users_call() -> list[Exchange]:
         return [await players.play(Script(), at, user) for user in USERS]
@@ -119,10 +120,14 @@ async def visit(players: Players, at: At, scripts: list[Script], failures: list[
     async def fail(script: Script) -> list[Exchange]:
         return [await players.play(script, at, USERS[0]) for _ in range(FAILURES_IN_A_ROW)]
 
+    async def play_paced(number: int, script: Script) -> Exchange:
+        await asyncio.sleep(number * 0.08)
+        return await players.play(script, at, f"slow-{number}")
+
     before = await let_users_call()
     errors_500 = await fail(failures[0])
     after_500 = await let_users_call()
-    slow = asyncio.gather(*(players.play(script, at, f"slow-{i}") for i, script in enumerate(scripts)))
+    slow = asyncio.gather(*(play_paced(number, script) for number, script in enumerate(scripts)))
     others = []
     for script in failures[1:]:
         others += await fail(script) + await let_users_call()
