@@ -1,8 +1,8 @@
 """Decides how long clients may wait for a starting agent, if systemd has kept no sockets.
 
 A lock holder keeps working while its request waits, and a new agent cannot tell when the servers last heard from its
-node. So clients wait only if none can hold a lock, or if the servers have acknowledged the restart. The previous agent
-notes that acknowledgement after its process ID in `agent.lock`, where the next agent overwrites it.
+node. So clients wait only if none can hold a lock, or if the previous agent has stopped with fresh leases. That agent
+notes the deadline after its process ID in `agent.lock`, where the next agent overwrites it.
 
 This module runs before the large imports (`agent/main.py`).
 """
@@ -17,6 +17,7 @@ from contextlib import suppress
 
 from rostra.agent.config import Config
 from rostra.runtime.process import stored_sockets
+from rostra.wire.conventions.lock_timing import CLOSED_S, RESTART_S
 
 _NOTE = re.compile(rb"\d+\nuntil (\d{1,12})\n")  # monotonic milliseconds; it fits into `LOCK_PID_BYTES`
 _NOTE_BYTES_MAX = 32
@@ -35,14 +36,14 @@ def clients_may_wait_s(config: Config) -> float:
     except OSError:
         return 0.0
     left_s = int(note[1]) / 1000 - time.monotonic() if note else 0.0
-    return left_s if 0 < left_s <= stored_sockets.ANNOUNCED_S else 0.0  # a later time is from before a reboot
+    return min(left_s, RESTART_S) if 0 < left_s <= CLOSED_S else 0.0  # a later time is from before a reboot
 
 
-def note_acknowledged(config: Config) -> None:
-    """Tell the next agent that the servers expect this restart."""
+def note_deadline(config: Config, in_s: float) -> None:
+    """Tell the next agent that clients may wait for it during the next `in_s` seconds."""
     if config.dev:
         return
-    until_ms = int((time.monotonic() + stored_sockets.ANNOUNCED_S) * 1000)
+    until_ms = int((time.monotonic() + in_s) * 1000)
     with suppress(OSError), open(os.open(_lock_path(config), os.O_WRONLY | _FLAGS), "wb") as file:
         file.write(f"{os.getpid()}\nuntil {until_ms}\n".encode())
 

@@ -5,7 +5,9 @@ Check-and-set and locking are implemented in the servers' state machine.
 
 from __future__ import annotations
 
+import asyncio
 import re
+from contextlib import suppress
 
 from rostra.agent.cluster.caching.row_set import Rendering
 from rostra.agent.cluster.interface import Key, Row
@@ -19,11 +21,13 @@ from rostra.agent.views.api_json import Shape, as_array, dump_kv, rfc3339, ttl_t
 from rostra.runtime.caches.sized_cache import sized_cache
 from rostra.server.state.engine.rows import KVRow, read_row, session_row
 from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
-from rostra.server.state.key_value.lock import HoldRow, PastHoldRow
-from rostra.wire.errors import BadRequest
+from rostra.server.state.key_value.lock import RECOVERED, HoldRow, PastHoldRow
+from rostra.server.state.key_value.semaphore import has_semaphore_name
+from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.methods.sessions import LOCK_STATE, LockState
 
 VALUE_BYTES_MAX = 512 * 1024
+CLOSED_SLOT_PAUSE_S = 1.0
 _ROWS = Shape(lambda key, row: row, dump=dump_kv).all
 _RAW_HEADERS = {"Content-Type": "text/plain", "X-Content-Type-Options": "nosniff", "Content-Security-Policy": "sandbox"}
 #: A fragment is never empty, so that an empty value is not taken for a missing key.
@@ -87,7 +91,18 @@ async def put(request: Request, agent: Agent) -> Response:
         release=given_session(query.get("release")) if query.has("release") else None,
     )
     agent.known_locks.note(command)
-    return json_response(await write(agent.servers, command, request.caller))
+    is_written = await write(agent.servers, command, request.caller)
+    if not is_written and command.cas is not None and has_semaphore_name(key):
+        await _pace_contender(request, agent, command)
+    return json_response(is_written)
+
+
+async def _pace_contender(request: Request, agent: Agent, refused: SetKey) -> None:
+    """Delay the refusal of a closed slot. Consul's client takes it for a lost race, and retries without a pause."""
+    with suppress(RostraError):
+        found = (await agent.results.fetch(GetKey(refused.key), token=request.token)).rows.get(refused.key)
+        if refused.cas == (read_row(KVRow, found).modify_index if found else 0):
+            await asyncio.sleep(CLOSED_SLOT_PAUSE_S)
 
 
 async def delete(request: Request, agent: Agent) -> Response:
@@ -218,5 +233,11 @@ def _past(hold: PastHoldRow) -> dict[str, object]:
         "Node": hold.node,
         "Since": rfc3339(hold.since_ms) if hold.since_index else None,
         "Until": rfc3339(hold.until_ms),
-        "Reason": _REASONS.get(hold.why, hold.why).format(about=hold.about),
+        "Reason": _reason(hold),
     }
+
+
+def _reason(hold: PastHoldRow) -> str:
+    if (hold.why, hold.about) == (RECOVERED.why, RECOVERED.about):
+        return "the cluster was recovered or rebuilt"
+    return _REASONS.get(hold.why, hold.why).format(about=hold.about)

@@ -37,6 +37,8 @@ class Lease:
         self._contact = contact
         #: False in a new agent, until a barrier has been answered.
         self.was_granted = was_granted
+        self.was_renewed = False
+        self.created_at = contact.now()
         #: Called after each answered barrier.
         self.on_renewed: Callable[[], None] = lambda: None
         self._started_at = contact.now() - contact.without_leader_s()
@@ -74,7 +76,7 @@ class Lease:
                 with suppress(RostraError):
                     await self.results.lease_barrier()
                     self._started_at = max(self._started_at, sent_at)
-                    self.was_granted = True
+                    self.was_granted = self.was_renewed = True
                     self.on_renewed()
         finally:
             self._contact.on_ping.remove(self._is_due.set)

@@ -19,6 +19,7 @@ from rostra.agent.wiring.own_node import OwnNode
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import log as logging
 from rostra.runtime.process import stored_sockets
+from rostra.wire.conventions.lock_timing import RESTART_S, RESTART_UNIT_S
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.members import MEMBER_LEAVE, MEMBER_RESTART
 
@@ -27,8 +28,9 @@ log = logging.get("agent")
 
 #: Timeout for leaving. A server must first transfer leadership and be removed from the Raft configuration.
 LEAVE_S = 20.0
-#: Timeout for announcing a restart to the leader.
+#: Timeout for announcing a restart to the leader, and for renewing the leases of lock holders before it.
 ANNOUNCE_S = 2.0
+LEASE_CHECK_EVERY_S = 0.05
 #: How often failed checks are reported during a slow leave.
 REPORT_EVERY_S = 1.0
 
@@ -43,7 +45,8 @@ class Departure:
         self.link: ServerLink
         self.offline: OfflineState | None = None
         self.sync: AntiEntropy | None = None
-        self.may_have_lock_holders: Callable[[], bool] = lambda: True
+        #: Returns for how many more seconds lock holders may wait without an error.
+        self.holders_may_wait_s: Callable[[], float] = stored_sockets.left_s
 
     async def leave(self, sync: AntiEntropy) -> None:
         """Leave the cluster and stop the agent. If the servers refuse, raise their error and keep running."""
@@ -94,20 +97,37 @@ class Departure:
         """Ask the leader not to declare this node failed while it restarts, and keep its ports open meanwhile."""
         if self.sync is None:
             return
+        stored_sockets.store(await self._prepare_restart())
+
+    async def announce_move(self) -> None:
+        """Ask the leader not to declare this node failed while it restarts with its new address."""
+        if self.link.connected:
+            await self._prepare_restart()
+
+    async def _prepare_restart(self) -> float:
+        """Announce the restart. Return for how long clients may wait for the next agent, and note that for it."""
+        until, _ = await asyncio.gather(self._permitted_until(), self._announce())
+        wait_s = max(0.0, until - asyncio.get_running_loop().time())
+        restarts.note_deadline(self._node.config, wait_s)
+        return wait_s
+
+    async def _announce(self) -> None:
         try:
             await self.link.call(MEMBER_RESTART, {}, timeout_s=ANNOUNCE_S)
         except RostraError as e:
             log.warn(
                 "cannot announce this restart to the servers: the node fails if the restart is slow", reason=e.message
             )
-            stored_sockets.store(0.0 if self.may_have_lock_holders() else stored_sockets.UNANNOUNCED_S)
-        else:
-            restarts.note_acknowledged(self._node.config)
-            stored_sockets.store(stored_sockets.ANNOUNCED_S)
 
-    async def announce_move(self) -> None:
-        """Ask the leader not to declare this node failed while it restarts with its new address."""
-        if self.link.connected:
-            with contextlib.suppress(RostraError):
-                await self.link.call(MEMBER_RESTART, {}, timeout_s=ANNOUNCE_S)
-                restarts.note_acknowledged(self._node.config)
+    async def _permitted_until(self) -> float:
+        """Return the time until which clients may wait for the next agent. It has passed if a lease is too old.
+
+        If no agent starts, only the unit closes the ports. So the leases must allow for the unit's whole time limit.
+        """
+        now = asyncio.get_running_loop().time
+        began = now()
+        while now() + self.holders_may_wait_s() < began + RESTART_UNIT_S:
+            if now() >= began + ANNOUNCE_S:
+                return began
+            await asyncio.sleep(LEASE_CHECK_EVERY_S)
+        return began + RESTART_S

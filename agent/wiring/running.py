@@ -123,7 +123,7 @@ class RunningAgent:
         await start_offline_state(lifetime, link, agent, known)
         reload.parts.append(partial(apply_config, node, lifetime, link, agent))
         http = build_http(lifetime, agent, reload)
-        self.departure.may_have_lock_holders = http.lock_clients.may_have_holders
+        self.departure.holders_may_wait_s = http.lock_clients.holders_may_wait_s
         if not config.dev:
             await open_join_port(node, lifetime, link, known)
         link.on_connected.append(partial(_restore_drain_default, link, agent))

@@ -202,7 +202,9 @@ def lighten(dials_at_once: int = 0) -> None:
     if dials_at_once:
         _Link.dials = asyncio.Semaphore(dials_at_once)
     running.ServerLink = _Link
-    running.build_http = lambda *_: SimpleNamespace(lock_clients=SimpleNamespace(may_have_holders=lambda: False))
+    running.build_http = lambda *_: SimpleNamespace(
+        lock_clients=SimpleNamespace(holders_may_wait_s=lambda: float("inf"))
+    )
     running.add_gauges = lambda *_: None
     running.serve_http = lambda *_: _skip(("", ""))
     running.serve_front = lambda *_: _skip()

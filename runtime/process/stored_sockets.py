@@ -1,6 +1,6 @@
 """Keeps the agent's listening sockets open across a planned restart, so that clients wait instead of being refused.
 
-A lock holder keeps working while its request waits, so the wait has a limit:
+A lock holder keeps working while its request waits, so the wait has a limit (`wire/conventions/lock_timing.py`):
 
 1. The sockets enter systemd's store (`FileDescriptorStoreMax=`) only for a planned restart. A crash closes them.
 2. The next agent removes them from the store at once, and closes those that it does not serve by the deadline.
@@ -20,15 +20,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from rostra.runtime.process import systemd
+from rostra.wire.conventions.lock_timing import RESTART_S
 
 if TYPE_CHECKING:
     import asyncio
 
-#: How long clients wait if the servers expect the restart. The node fails after 20 s.
-ANNOUNCED_S = 18.0
-#: How long they wait if the servers could not be told, and no client can hold a lock.
-UNANNOUNCED_S = 8.0
-#: How long they wait at a node's first start.
+#: How long clients wait at a node's first start.
 STARTUP_S = 60.0
 #: True if sockets were kept across a restart, so that clients may already be waiting.
 IS_AWAITED = bool(systemd.PASSED_FDS)
@@ -45,7 +42,7 @@ _timer: threading.Timer | None = None
 
 def take_over() -> None:
     """Take the stored sockets from systemd, and enforce their deadline. Call this first, and `finish` when ready."""
-    for_s = ANNOUNCED_S  # earlier releases store no deadline
+    for_s = RESTART_S  # earlier releases store a later deadline, or none
     for name, fd in systemd.PASSED_FDS.items():
         if name.startswith(_DEADLINE):
             for_s = min(for_s, float(name.removeprefix(_DEADLINE)) - time.monotonic())

@@ -13,13 +13,12 @@ it before starting any child process.
 from __future__ import annotations
 
 import atexit
-import math
 import os
 import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 _address = os.environ.pop("NOTIFY_SOCKET", "")
@@ -51,9 +50,10 @@ def _given() -> dict[str, int]:
 
 
 PASSED_FDS = _given()
-#: A shorter timeout of the watchdog, and the monotonic time until which it applies.
-_short_timeout_s = math.inf
-_short_until = -math.inf
+#: Returns the longest timeout that the watchdog may have now.
+_limit_s: Callable[[], float] | None = None
+#: The watchdog's timeout, or 0 until `run_watchdog` has started.
+_timeout_s = 0.0
 
 
 def ready(status: str = "") -> None:
@@ -95,27 +95,40 @@ def remove_fd(name: str) -> None:
     _tell(f"FDSTOREREMOVE=1\nFDNAME={name}")
 
 
-def shorten_watchdog(timeout_s: float, *, for_s: float) -> None:
-    """Limit the watchdog's timeout for the next `for_s` seconds. A unit without a watchdog does not get one."""
-    global _short_timeout_s, _short_until
-    _short_timeout_s = timeout_s
-    _short_until = time.monotonic() + for_s
+def limit_watchdog(limit_s: Callable[[], float]) -> None:
+    """Keep the watchdog's timeout at or below `limit_s()`. A unit without a watchdog does not get one.
+
+    The function is called before each ping. Call this again to apply a lower result at once.
+    """
+    global _limit_s
+    _limit_s = limit_s
+    if _timeout_s and limit_s() < _timeout_s:
+        _ping()
 
 
 async def run_watchdog() -> None:
     """Ping systemd's watchdog until cancelled. Pings are frequent, so that only a stall near the timeout is fatal."""
     import asyncio  # here, because proxies do not load asyncio
 
-    of_unit_s = int(_watchdog_us) / 1e6 if _watchdog_us.isdecimal() and _watchdog_pid in ("", str(os.getpid())) else 0
-    current_s = of_unit_s
-    while of_unit_s:
-        wanted_s = min(of_unit_s, _short_timeout_s) if time.monotonic() < _short_until else of_unit_s
-        if wanted_s != current_s:
-            current_s = wanted_s
-            _tell(f"WATCHDOG_USEC={round(current_s * 1e6)}")
-        _tell(_PING)
-        await asyncio.sleep(min(current_s / 2, _PING_EVERY_S))
+    global _timeout_s
+    _timeout_s = _timeout_s or _unit_timeout_s()
+    while _timeout_s:
+        _ping()
+        await asyncio.sleep(min(_timeout_s / 2, _PING_EVERY_S))
     await asyncio.Event().wait()
+
+
+def _unit_timeout_s() -> float:
+    return int(_watchdog_us) / 1e6 if _watchdog_us.isdecimal() and _watchdog_pid in ("", str(os.getpid())) else 0.0
+
+
+def _ping() -> None:
+    global _timeout_s
+    wanted_s = min(_unit_timeout_s(), _limit_s()) if _limit_s else _unit_timeout_s()
+    if wanted_s != _timeout_s:
+        _timeout_s = wanted_s
+        _tell(f"WATCHDOG_USEC={round(wanted_s * 1e6)}")
+    _tell(_PING)
 
 
 @atexit.register

@@ -10,6 +10,7 @@ from rostra.runtime.concurrency.slices import in_slices
 from rostra.runtime.observability.log import get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.key_value.lock import CloseAllLocks, OpenLocks
+from rostra.server.state.key_value.session import TakeAllLocks
 
 log = get("leader")
 
@@ -41,12 +42,21 @@ class ClosedLocks:
         return node.recovered_at is not None or bool(node.tables.closed_locks.rows)
 
     async def _replicate_recovery(self) -> None:
-        """Make later leaders refuse acquisitions too. Below the feature level for that, only this server does."""
+        """Take all locks from their holders, and make later leaders refuse acquisitions too.
+
+        Below the feature levels for that, the holders stay, and only this server refuses.
+        """
         node = self._node
         if left_s := node.recovery_left_s():
-            if node.level.in_force < CloseAllLocks.since:
+            await node.level.raise_it()
+            level = node.level.in_force
+            if level < CloseAllLocks.since:
+                node.holders_replaced.set()
                 return
             await node.own_write(CloseAllLocks(math.ceil(left_s * 1000)), hold_s=2)
+            if level >= TakeAllLocks.since:
+                await node.own_write(TakeAllLocks(), hold_s=2)
+        node.holders_replaced.set()
         node.recovered_at = None
         await asyncio.to_thread(self._marker.unlink, missing_ok=True)
 

@@ -28,7 +28,6 @@ from rostra.server.state.membership.cluster import ForgetNode, SetMemberStatus
 from rostra.server.state.membership.departure import RemoveMember
 from rostra.server.state.membership.failure import FailNode, serf_health
 from rostra.server.state.membership.join_token import RevokeJoinToken
-from rostra.wire.conventions.lock_timing import RESTART_LEASE_S, WIND_DOWN_S
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.methods import Done
 from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents, Revocation
@@ -159,6 +158,7 @@ class NodeHealth:
         probes.
         """
         self._liveness.reported(server_id, self._node.clock())
+        self._node.lock_timers.note_report(server_id)
         self._followers[server_id] = has_agent, has_witnesses
 
     async def force_leave(self, name: str, *, prune: bool) -> None:
@@ -211,19 +211,7 @@ class NodeHealth:
         """Give a node's agent a grace period to restart. On a busy host, a restart can outlast the failure detection
         time.
         """
-        node = self._node
-        self._liveness.expect_restart(key_hash, node.clock())
-        for member in node.store.try_read(lambda tables: tables.members_like("", key_hash, "")) or ():
-            node.lock_timers.restarts[member.name.lower()] = node.clock()
-
-    def _forget_restarts(self, now: float) -> None:
-        """Stop prolonging closed locks for the restarts that are over, because the new agent has been heard."""
-        restarts = self._node.lock_timers.restarts
-        for name, announced in list(restarts.items()):
-            member = self._node.store.try_read(partial(member_of, node=name))
-            is_back = member is not None and now - self._liveness.silence_s(member, now) > announced + PARTING_S
-            if is_back or now > announced + RESTART_LEASE_S + WIND_DOWN_S:
-                del restarts[name]
+        self._liveness.expect_restart(key_hash, self._node.clock())
 
     def _deduct_silences(self) -> None:
         """Shorten the closed time of the locks that silent nodes have lost. A new leader counts from its election."""
@@ -289,8 +277,6 @@ class NodeHealth:
         async for ages in in_slices(self._sessions(), SLICE, ESSENTIAL):
             self.heard_ago(ages)
         self._hear_servers()
-        if node.lock_timers.restarts:
-            self._forget_restarts(now)
         self._deduct_silences()
         members = list(node.store.tables.members.rows.values())
         changes: list[_Change] = []

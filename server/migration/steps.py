@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -13,6 +14,7 @@ from dataclasses import dataclass, field
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.server.migration.coordinator import Coordinator
 from rostra.server.migration.mesh_root import provider_of_rostra, shared_root
+from rostra.server.state.key_value.lock import ALL_KEYS
 from rostra.server.state.transfer.migration import (
     CUTTING_OVER,
     FINAL,
@@ -256,11 +258,18 @@ class Step:
         await self._writer.write(NoteMigration(self._writer.claim, is_frozen=True))
         await self._writer.write(NoteMigration(self._writer.claim))  # follows every write that was admitted before
         await self._compare()
-        _refuse(self._losses())
+        _refuse(self._losses() + await self._closed_beyond_consul())
         await coordinator.behind.copy_lock_delays()
         self._doing = "restoring Consul's policies"
         await coordinator.fence.set(is_fenced=False)
         return SetPhase(self._writer.claim, FOLLOWING)
+
+    async def _closed_beyond_consul(self) -> list[str]:
+        """Return an obstacle while all locks, or slots of semaphores, are closed. Consul has no such lock delay."""
+        node = self._coordinator.node
+        slots = await node.read(lambda tables: [key for keys in tables.closed_slots.values() for key in keys])
+        left_s = math.ceil(max([node.closed_s(ALL_KEYS), *map(node.lock_timers.left_s, slots)]))
+        return [f"Consul would grant a closed lock or slot of a semaphore: try again in {left_s} s"] if left_s else []
 
     async def _abandon(self) -> None:
         attached = sorted(self._coordinator.node.tables.attached_hosts.rows)

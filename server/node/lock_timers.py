@@ -9,12 +9,13 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from rostra.server.state.tables import Tables
-from rostra.wire.conventions.lock_timing import RESTART_LEASE_S, WIND_DOWN_S
 
 #: Expired timers are purged only once there are this many.
 PURGE_MIN = 1024
 #: By this time after a loss, the followers have told the leader whether they heard from the holder's node before it.
 REPORTED_S = 2.0
+#: After a longer gap between its reports, a follower may have restarted, and forgotten the agents that it heard.
+REPORT_GAP_S = 1.25
 
 
 @dataclass(eq=False)
@@ -27,7 +28,6 @@ class _Silence:
 
 class _Timer(NamedTuple):
     until: float
-    node: str = ""  # the node whose restart prolongs it, in lower case
     silence: _Silence | None = None  # it may shorten the timer to `earliest`
     earliest: float = 0.0
     for_s: float = 0.0
@@ -41,8 +41,9 @@ class LockTimers:
         self._timers: dict[str, _Timer] = {}
         self._room = PURGE_MIN
         self._unmeasured: WeakValueDictionary[str, _Silence] = WeakValueDictionary()  # by node
-        #: When each node announced a restart, until its new agent is heard. Names are in lower case.
-        self.restarts: dict[str, float] = {}
+        self._barrier_at: dict[str, float] = {}  # by follower
+        self._reported_at: dict[str, float] = {}  # by follower
+        self._unreported_at = -math.inf  # the last barrier of a follower that then missed its reports
 
     def __len__(self) -> int:
         return len(self._timers)
@@ -54,13 +55,12 @@ class LockTimers:
             self._room = 2 * len(self._timers) + PURGE_MIN
         now = self._clock()
         left_s = self.left_s(key)
-        node = node.lower()
         silence = None
         if deductible_s:
-            silence = self._unmeasured.setdefault(node, _Silence(now))
+            silence = self._unmeasured.setdefault(node.lower(), _Silence(now))
             silence.lost_at = now
         earliest = now + max(for_s - deductible_s, left_s)
-        self._timers[key] = _Timer(now + max(for_s, left_s), node, silence, earliest, for_s)
+        self._timers[key] = _Timer(now + max(for_s, left_s), silence, earliest, for_s)
 
     def silent_nodes(self) -> list[str]:
         """Return the nodes for which the leader must call `deduct_silence` now."""
@@ -68,9 +68,27 @@ class LockTimers:
         return [node for node, silence in self._unmeasured.items() if silence.lost_at <= reported_until]
 
     def deduct_silence(self, node: str, heard_at: float) -> None:
-        """Count the closed time of a node's lost locks from `heard_at`, after which it cannot have renewed a lease."""
+        """Count the closed time of a node's lost locks from the last moment at which it may have renewed a lease.
+
+        That is `heard_at`, unless a follower has served a later barrier and has not reported to whom.
+        """
         if (silence := self._unmeasured.pop(node, None)) is not None:
-            silence.since = heard_at
+            for follower in self._barrier_at:
+                self._check_reports(follower)
+            silence.since = max(heard_at, self._unreported_at)
+
+    def note_barrier(self, follower: str) -> None:
+        """Note that this leader has answered a follower's barrier, which may renew the lease of any of its agents."""
+        self._barrier_at[follower] = self._clock()
+
+    def note_report(self, follower: str) -> None:
+        """Note that a follower has reported the agents that it hears."""
+        self._check_reports(follower)
+        self._reported_at[follower] = self._clock()
+
+    def _check_reports(self, follower: str) -> None:
+        if self._clock() - self._reported_at.get(follower, -math.inf) > REPORT_GAP_S:
+            self._unreported_at = max(self._unreported_at, self._barrier_at.get(follower, -math.inf))
 
     def open(self, key: str) -> None:
         self._timers.pop(key, None)
@@ -83,9 +101,6 @@ class LockTimers:
         until = timer.until
         if timer.silence is not None:
             until = max(timer.earliest, min(until, timer.silence.since + timer.for_s))
-        announced = self.restarts.get(timer.node)
-        if announced is not None and announced < until:
-            until = max(until, announced + RESTART_LEASE_S + WIND_DOWN_S)
         return max(0.0, until - self._clock())
 
     def running(self) -> dict[str, float]:

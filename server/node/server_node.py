@@ -178,6 +178,8 @@ class ServerNode:
         self.lock_timers = LockTimers(clock)
         #: When this process started after a recovery, until the Raft log has closed all locks for that.
         self.recovered_at: float | None = None
+        #: Set once the leader has taken the locks from the holders in a recovered state.
+        self.holders_replaced = asyncio.Event()
         #: session id -> monotonic time of its creation or last renewal as this server saw it applied
         self.session_seen: dict[str, float] = {}
         self.timers = timers()
@@ -581,9 +583,19 @@ class ServerNode:
     def closed_s(self, key: str) -> float:
         """Return for how long a key's lock stays closed by this server's clock, or 0."""
         row = self.tables.kv.get(key)
-        if row is not None and row.session:  # its holder may go on writing it
+        if row is not None and row.session and not self.has_outdated_holders:  # its holder may go on writing it
             return 0.0
         return max(self.lock_timers.left_s(key), self.lock_timers.left_s(ALL_KEYS), self.recovery_left_s())
+
+    @property
+    def has_outdated_holders(self) -> bool:
+        """True if a recovery may have lost the release of a lock. Its old holder must not see that it holds it."""
+        return self.recovered_at is not None and not self.holders_replaced.is_set() and self.recovery_left_s() > 0
+
+    async def wait_for_current_holders(self) -> None:
+        """Wait until `has_outdated_holders` is False. Raises NoLeader."""
+        if self.has_outdated_holders and not await wait_at_most(HOLD_S, self.holders_replaced.wait()):
+            raise NoLeader("No cluster leader: the recovered cluster has not closed its locks yet")
 
     def recovery_left_s(self) -> float:
         """Return for how long a holder may still run whose acquisition a recovery has lost, or 0."""

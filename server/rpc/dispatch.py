@@ -184,6 +184,7 @@ class Dispatcher:
             served.reply(request_id, report if arguments else report[0])
         elif verb == "index":
             (mode,) = arguments
+            self._node.lock_timers.note_barrier(served.peer.node_id)
             if (index := self._node.leader_index_now(mode)) is not None:
                 served.reply(request_id, index)
             else:
@@ -251,6 +252,8 @@ class Dispatcher:
 
     def _authorize_now(self, may_see: Callable[[], Authorizer], min_index: int) -> Authorizer | None:
         """Return `may_see()`, or None if the request has to wait for `min_index` or for its policies."""
+        if self._node.has_outdated_holders:
+            return None
         try:
             return may_see() if self._node.store.index >= min_index else None
         except Compiling:
@@ -289,6 +292,7 @@ class Dispatcher:
         stream.on_cancel = asyncio.current_task().cancel  # type: ignore[union-attr]
         try:
             await self._node.at_least(min_index)
+            await self._node.wait_for_current_holders()
             if returning_node:
                 await self.returning.wait(returning_node, query, min_index)
             can = await when_compiled(may_see)
@@ -323,11 +327,12 @@ class Dispatcher:
             return barrier, answer_reads(self._node, reads, self._disabled, served.sends_reasons, served.peer.key_hash)
 
         async def later() -> object:
+            await self._node.wait_for_current_holders()
             await self._node.barrier(mode, is_of_query=True)
             await get_scheduler().wait_turn()  # one round of the barrier can release the batches of many agents
             return answer()
 
-        if self._is_current(mode):
+        if self._is_current(mode) and not self._node.has_outdated_holders:
             self._node.counts["barriers"] += 1
             served.reply(request_id, answer())
         else:

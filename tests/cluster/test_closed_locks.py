@@ -1,4 +1,4 @@
-"""Closed locks and leases in a cluster: changes of the leader, recoveries and restarts of agents."""
+"""Closed locks and leases in a cluster: changes of the leader, recoveries and failures of followers."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from rostra.runtime.storage.data_files import RECOVERED
-from rostra.server.leader import closed_locks, node_health
-from rostra.server.state.key_value.kv import SetKey
+from rostra.server.leader import closed_locks
+from rostra.server.node import lock_timers
+from rostra.server.state.engine.rows import KVRow, read_row
+from rostra.server.state.key_value.kv import GetKey, SetKey
 from rostra.server.state.key_value.session import CreateSession, DestroySession
 from rostra.server.wiring.server import Server
 from rostra.wire.feature_level import LEVEL
@@ -54,7 +56,7 @@ async def test_leader_removes_the_rows_of_open_locks(tmp_path: Path, monkeypatch
         await eventually(lambda: set(node.store.tables.closed_locks.rows) == {"closed"})
 
 
-async def test_recovery_closes_free_locks_and_spares_holders(tmp_path: Path) -> None:
+async def test_recovery_closes_all_locks_and_shows_no_holder_of_the_older_state(tmp_path: Path) -> None:
     async with Cluster(tmp_path, 1) as cluster:
         node = (await with_sessions(cluster, "holder")).node
         await node.own_write(SetKey("held", b"", acquire="holder"))
@@ -64,6 +66,9 @@ async def test_recovery_closes_free_locks_and_spares_holders(tmp_path: Path) -> 
 
         await cluster.start("s1")
 
+        link = cluster.session(cluster.servers["s1"])
+        seen = await link.read(GetKey("held"), min_index=(await link.barrier("default")).index)
+        assert [read_row(KVRow, row).session for _, row in seen.rows] == [""]
         node = (await cluster.leading()).node
         assert await node.own_write(SetKey("free", b"", acquire="holder")) is False
         await eventually(lambda: not marker.exists())
@@ -71,27 +76,27 @@ async def test_recovery_closes_free_locks_and_spares_holders(tmp_path: Path) -> 
         await cluster.start("s1")
         node = (await cluster.leading()).node
         assert await node.own_write(SetKey("free", b"", acquire="holder")) is False
-        assert await node.own_write(SetKey("held", b"new", acquire="holder")) is True
+        assert await node.own_write(SetKey("held", b"new", acquire="holder")) is False
         node.lock_timers.open("")
         assert await node.own_write(SetKey("free", b"", acquire="holder")) is True
 
 
-async def test_restart_prolongs_closed_locks_until_the_agent_is_heard(
+async def test_leader_deducts_no_silence_before_the_barrier_of_a_follower_that_died(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_health, "PARTING_S", 1000.0)
-    async with Cluster(tmp_path, 1) as cluster:
-        server = await with_sessions(cluster, "holder")
-        node = server.node
-        await node.own_write(SetKey("job", b"", acquire="holder"))
-        await node.own_write(DestroySession("holder"))
+    monkeypatch.setattr(lock_timers, "REPORT_GAP_S", 0.0)
+    async with Cluster(tmp_path) as cluster:
+        leader = await with_sessions(cluster)
+        follower = cluster.followers()[0]
+        timers = leader.node.lock_timers
+        returned_at = leader.node.clock()
+        await cluster.session(follower).lease_barrier()
+        await cluster.stop(follower.settings.node_name)
 
-        server.parts.leader.health.expect_restart(node.tables.members.rows["s1"].key_hash)
+        timers.close("job", 1000, "returned", 1000)
+        timers.deduct_silence("returned", returned_at - 500)
 
-        assert node.closed_s("job") > 18
-        monkeypatch.setattr(node_health, "PARTING_S", 0.0)
-        await eventually(lambda: not node.lock_timers.restarts)
-        assert 0 < node.closed_s("job") <= 18
+        assert timers.left_s("job") > 900
 
 
 async def test_lease_barrier_at_a_follower_reflects_every_acknowledged_write(tmp_path: Path) -> None:

@@ -73,7 +73,8 @@ async def test_session_outlasts_the_failure_until_its_nodes_timeout(
         monkeypatch.setattr(failure_detector, "GRACE_S", 0.0)
 
         await eventually(lambda: check_of(server, "patient").status == "critical")
-        await eventually(lambda: sessions(server) == {"patient", "unrenewed", "semaphore"})
+        await eventually(lambda: sessions(server) == {"patient", "unrenewed"})
+        assert server.node.is_lock_delayed("job/semaphore")
         assert server.node.is_lock_delayed("lock")
         assert server.node.store.tables.past_holds.rows["lock"].why == "check-critical"
         member = server.node.tables.members.rows["patient"]

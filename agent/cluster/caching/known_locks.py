@@ -7,6 +7,7 @@ names show no sessions. So the agent also remembers the keys that its own client
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from itertools import islice
 from operator import itemgetter
 from typing import Any
@@ -15,6 +16,7 @@ from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.server.state.engine.rows import KVRow, read_row
 from rostra.server.state.key_value.kv import GetKey, KeyNames, ListKeys, SetKey
+from rostra.server.state.key_value.semaphore import has_semaphore_name
 from rostra.wire.conventions.semaphore import SEMAPHORE_FLAGS
 
 KeyQuery = GetKey | ListKeys | KeyNames
@@ -22,8 +24,6 @@ KeyQuery = GetKey | ListKeys | KeyNames
 #: The memory for remembered acquisitions, and the cost of one besides its key.
 BYTES_MAX = 1 << 20
 _ACQUISITION_BYTES = 256
-#: The name that Consul's clients give the key that lists a semaphore's holders.
-_SEMAPHORE_NAME = ".lock"
 #: How many names, and how much of a value, are searched for signs of a semaphore.
 _NAMES_MAX = 1024
 _VALUE_BYTES_MAX = 16 << 10
@@ -41,6 +41,7 @@ class KnownLocks:
         self._acquired = LimitedMap[tuple[str, str], int](BYTES_MAX, lambda size: size)
         #: Grows with each lock operation.
         self.version = 0
+        self.on_acquisition: Callable[[], None] = lambda: None
 
     @property
     def has_acquisitions(self) -> bool:
@@ -51,6 +52,7 @@ class KnownLocks:
         if command.acquire:
             self._acquired[command.key, command.acquire] = _ACQUISITION_BYTES + len(command.key)
             self.version += 1
+            self.on_acquisition()
         elif command.release:
             self._acquired.pop((command.key, command.release), None)
             self.version += 1
@@ -68,7 +70,7 @@ class KnownLocks:
             return True
         if isinstance(query, ListKeys) and any(map(_session_of, watch.rows.values())):
             return True
-        return any(_has_semaphore_name(str(key)) for key in islice(watch.rows, _NAMES_MAX))
+        return any(has_semaphore_name(str(key)) for key in islice(watch.rows, _NAMES_MAX))
 
     def may_concern_stored(self, query: KeyQuery, stored: RowSet[Any]) -> bool:
         """Do the same for stored rows. They may be old, so a key that has ever been locked may be locked now."""
@@ -79,11 +81,7 @@ class KnownLocks:
 
     def _lists_holders(self, row: KVRow) -> bool:
         """Return whether this may be the key with a semaphore's holders, which is not locked itself."""
-        if row.flags == SEMAPHORE_FLAGS or _has_semaphore_name(row.key):
+        if row.flags == SEMAPHORE_FLAGS or has_semaphore_name(row.key):
             return True
         named = {found.decode() for found in _SESSION_ID.findall(row.value, 0, _VALUE_BYTES_MAX)}
         return bool(named) and any(session in named for _, session in self._acquired)
-
-
-def _has_semaphore_name(key: str) -> bool:
-    return key.rpartition("/")[2] == _SEMAPHORE_NAME

@@ -3,19 +3,24 @@
 A holder keeps working for as long as its blocking query waits, and retries a failed one. So its retries must not wait
 either. A read of keys keeps waiting if its watch shows that it concerns no lock (`caching/known_locks.py`).
 
-A new agent does not know the lease of the previous one. Until its first barrier, the requests therefore wait only
-briefly, unless its start has a later deadline (`agent/restarts.py`).
+A new agent does not know the leases of the previous one. Until the first barrier of a datacenter, the requests
+therefore wait only briefly, unless the start has a later deadline (`agent/restarts.py`).
+
+A frozen or restarting agent cannot fail a request. So the same holders and leases also set the timeout of systemd's
+watchdog, and decide whether the ports stay open during a restart (`holders_may_wait_s`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.known_locks import KeyQuery, KnownLocks
+from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.agent.cluster.contact import CURRENT_S, FIRST_CONTACT_S, Contact, Phase
 from rostra.agent.cluster.lease import Lease, WatchLease
 from rostra.agent.http.routing import Request, Response, Route
@@ -23,7 +28,7 @@ from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.process import stored_sockets, systemd
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.key_value.kv import GetKey, ListKeys
-from rostra.wire.conventions.lock_timing import FROZEN_S, LEASE_S, WIND_DOWN_S
+from rostra.wire.conventions.lock_timing import CLOSED_S, LEASE_S, OVERRUN_S, SILENCE_S, WIND_DOWN_S
 from rostra.wire.errors import NoLeader
 
 #: The interval at which waiting requests are checked. It also paces a client that retries without a pause.
@@ -36,6 +41,8 @@ REPEAT_AFTER_S = 0.2
 _WATCHES_PER_STEP = 16
 #: A holder sends its next request within this time, which exceeds the longest blocking query.
 HOLDER_S = 660.0
+#: The watchdog's timeout while the leases are fresh.
+WATCHDOG_S = SILENCE_S - 1
 #: A watch with more rows is not read again to prove that it has caught up. Only its own holders' keys are.
 COMPARED_ROWS_MAX = 1024
 
@@ -103,12 +110,28 @@ class LockClients:
         self._reviewed_at = contact.now()
         self._is_overdue = False
         self._is_checking = False
-        self._has_served = False
+        self._holder_at = -math.inf  # when a holder's request last ended
+        locks.on_acquisition = self._note_holder
 
-    def may_have_holders(self) -> bool:
-        """Return whether a client of this agent may believe that it holds a lock."""
-        have_stopped = self._contact.now() - self._home.started_at >= self._contact.lease_s + WIND_DOWN_S
-        return (self._has_served or self._locks.has_acquisitions) and not have_stopped
+    def holders_may_wait_s(self) -> float:
+        """Return for how many more seconds the agent may leave its holders without an error. Without any: infinity.
+
+        The result is negative while holders are stopping, because their retries must not wait either.
+        """
+        if not (self._has_holders() or self._locks.has_acquisitions):
+            return math.inf
+        starts = [(lease, lease.started_at) for lease in self._remote.values() if lease.is_kept]
+        starts.append((self._home, self._home.started_at))
+        starts += [(group.subject.lease, group.watch_lease.started_at) for group in self._holders if group.watch_lease]
+        waits_s = (
+            self._left_s(lease, at) + (0 if self._may_be_inherited(lease) else OVERRUN_S) for lease, at in starts
+        )
+        return min((wait_s for wait_s in waits_s if wait_s > -WIND_DOWN_S), default=SILENCE_S)
+
+    def watchdog_s(self) -> float:
+        """Return the watchdog's longest timeout. It shrinks as a lease ages, so that a freeze adds no new wait."""
+        wait_s = self.holders_may_wait_s()
+        return wait_s if wait_s == math.inf else max(OVERRUN_S, min(WATCHDOG_S, math.floor(wait_s)))
 
     async def serve(self, request: Request, attempt: Callable[[], Awaitable[Response]]) -> Response:
         """Return the result of `attempt()`. Raises NoLeader if the lease expires first.
@@ -116,10 +139,7 @@ class LockClients:
         Consul's Go client stops renewing a session if a renewal fails more than one TTL after the last success. So an
         attempt that finds no leader is repeated for as long as a raised `session_failure_timeout` protects the lock.
         """
-        self._has_served = True
         while True:
-            if request.method == "PUT" or (request.query.has("consistent") and request.query.has("index")):
-                systemd.shorten_watchdog(FROZEN_S, for_s=HOLDER_S)
             if not self._is_checking:
                 self._check_later(CHECK_EVERY_S)
             interrupt = asyncio.timeout(None)
@@ -138,6 +158,8 @@ class LockClients:
             finally:
                 if self._waiting.pop(interrupt, None) is None:
                     self._leave_group(interrupt)
+                elif self._contact.now() - self._holder_at >= REVIEW_EVERY_S:
+                    self._examine_ended(request)
                 del interrupt  # it refers to the task, whose exception refers to this frame
             self._on_repeat()
             await asyncio.sleep(REPEAT_AFTER_S)
@@ -174,8 +196,7 @@ class LockClients:
                     self._leave_group(interrupt)
                     new[interrupt] = request
         for interrupt, request in new.items():
-            lease = self._lease_of(request.query.get("dc"))
-            subject = _Subject(lease, request.last_query, request.token, _index_of(request))
+            subject = self._subject_of(request)
             group = self._groups.get(subject)
             if group is None:
                 group = self._groups[subject] = _Group(subject)
@@ -183,9 +204,15 @@ class LockClients:
             group.requests[interrupt] = request
             self._group_of[interrupt] = group
 
+    def _subject_of(self, request: Request) -> _Subject:
+        lease = self._lease_of(request.query.get("dc"))
+        return _Subject(lease, request.last_query, request.token, _index_of(request))
+
     def _leave_group(self, interrupt: asyncio.Timeout) -> None:
         group = self._group_of.pop(interrupt, None)
         if group is not None:
+            if group in self._holders:
+                self._holder_at = self._contact.now()
             del group.requests[interrupt]
             if not group.requests:
                 del self._groups[group.subject]
@@ -221,22 +248,38 @@ class LockClients:
 
     def _examine(self, group: _Group) -> bool:
         """Update `_holders` for one group. Return whether that needed a search of its rows."""
-        lease, query, token, index = group.subject
-        watch = lease.results.live_if_ready(query, token=token) if isinstance(query, KeyQuery) else None
-        if not isinstance(query, KeyQuery) or watch is None or index > watch.index:
-            group.examined = None
-            self._holders[group] = None
-            return False
-        versions = watch, watch.version, self._locks.version
-        if versions == group.examined:
+        watch = _watch_of(group.subject)
+        versions = None if watch is None else (watch, watch.version, self._locks.version)
+        if versions is not None and versions == group.examined:
             return False
         group.examined = versions
-        if self._locks.may_concern(query, watch):
-            self._holders[group] = None
-        else:
+        if not self._is_of_holder(group.subject):
             self._holders.pop(group, None)
             group.watch_lease = None
-        return True
+        elif group not in self._holders:
+            self._holders[group] = None
+            if len(self._holders) == 1:
+                systemd.limit_watchdog(self.watchdog_s)
+        return versions is not None
+
+    def _examine_ended(self, request: Request) -> None:
+        """Examine a request that has ended before it was put into a group."""
+        if not self._tasks.stopped and self._is_of_holder(self._subject_of(request)):
+            self._note_holder()
+
+    def _is_of_holder(self, subject: _Subject) -> bool:
+        """Return whether a holder may rely on such a request: always, unless a watch shows that it concerns no lock."""
+        watch = _watch_of(subject)
+        return watch is None or not isinstance(subject.query, KeyQuery) or self._locks.may_concern(subject.query, watch)
+
+    def _note_holder(self) -> None:
+        had_holders = self._has_holders()
+        self._holder_at = self._contact.now()
+        if not had_holders:
+            systemd.limit_watchdog(self.watchdog_s)
+
+    def _has_holders(self) -> bool:
+        return bool(self._holders) or self._contact.now() - self._holder_at < HOLDER_S
 
     def _fail_expired(self) -> None:
         has_failed = False
@@ -255,10 +298,20 @@ class LockClients:
         self._is_overdue = is_overdue
 
     def _has_expired(self, lease: Lease, started_at: float) -> bool:
+        return self._left_s(lease, started_at) <= 0
+
+    def _left_s(self, lease: Lease, started_at: float) -> float:
+        """Return the rest of a lease. The previous agent's holders get no new one until a barrier is answered."""
         now = self._contact.now()
-        if not self._home.was_granted and not stored_sockets.left_s():
-            return now - self._home.started_at >= FIRST_CONTACT_S
-        return now - started_at >= self._duration_s(lease)
+        left_s = started_at + self._duration_s(lease) - now
+        if self._may_be_inherited(lease):
+            return min(left_s, stored_sockets.left_s() or lease.created_at + FIRST_CONTACT_S - now)
+        return left_s
+
+    def _may_be_inherited(self, lease: Lease) -> bool:
+        """Return whether a lease is unproven, while holders of the previous agent may still rely on it."""
+        is_new_agent = not self._home.was_granted or self._contact.now() - self._home.created_at < CLOSED_S
+        return is_new_agent and not lease.was_renewed
 
     def _duration_s(self, lease: Lease) -> float:
         """Return the duration of a lease. Another datacenter does not know this node's `session_failure_timeout`."""
@@ -278,6 +331,13 @@ class LockClients:
         if is_small:
             return [query]
         return [GetKey(key) for key in self._locks.acquired_under(query.prefix)] if isinstance(query, ListKeys) else []
+
+
+def _watch_of(subject: _Subject) -> RowSet[Any] | None:
+    """Return the watch of a read of keys, if the agent has one that is at least as new as the client's result."""
+    lease, query, token, index = subject
+    watch = lease.results.live_if_ready(query, token=token) if isinstance(query, KeyQuery) else None
+    return watch if watch is not None and index <= watch.index else None
 
 
 def _index_of(request: Request) -> int:

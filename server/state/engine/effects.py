@@ -37,10 +37,7 @@ class SessionEnded(Struct):
 
 
 class LockClosed(Struct):
-    """Nobody may acquire `key` for `closed_ms`. A restart of the agent on `node` prolongs that.
-
-    The silence of that node shortens it by up to `deductible_ms`.
-    """
+    """Nobody may acquire `key` for `closed_ms`. The silence of `node` shortens that by up to `deductible_ms`."""
 
     key: str
     closed_ms: int

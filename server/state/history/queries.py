@@ -29,6 +29,7 @@ from rostra.server.state.history.versions import (
     may_read,
     may_see_actors,
 )
+from rostra.server.state.key_value.lock import is_semaphore_in_use
 from rostra.wire.errors import Conflict
 
 
@@ -195,7 +196,8 @@ class TreeAt(Struct, _TreeQuery, frozen=True):
         if (then.value, then.flags) == (current.value, current.flags):
             return None
         row = view.tables.kv.get(key)
-        return KeyAtRow("", then.value and b"", 0, row is not None, bool(row and row.session), current.since_index)
+        is_locked = bool(row and row.session) or is_semaphore_in_use(view.tables, key)
+        return KeyAtRow("", then.value and b"", 0, row is not None, is_locked, current.since_index)
 
 
 class EnabledPrefixes(Struct, PublicQuery, frozen=True):

@@ -13,6 +13,7 @@ from rostra.server.state.history.objects import versions_of
 from rostra.server.state.history.points import Point, changed_since, check_gaps, check_reach, not_enabled, version_at
 from rostra.server.state.history.versions import KV, VersionRow
 from rostra.server.state.key_value.kv import DeleteKey, SetKey
+from rostra.server.state.key_value.lock import is_semaphore_in_use
 from rostra.wire.errors import BadRequest, Conflict
 
 #: Each key that is written changes about four rows.
@@ -101,6 +102,8 @@ def _wanted(tables: Tables, key: str, point: Point, cas: int | None) -> VersionR
         raise changed_since(key, current.since_index)
     if (row := tables.kv.get(key)) is not None and row.session:
         raise Conflict(f"{key[:256]!r} is locked by session {row.session}, so nothing was rolled back")
+    if is_semaphore_in_use(tables, key):
+        raise Conflict(f"{key[:256]!r} is a semaphore in use, so nothing was rolled back")
     return wanted
 
 

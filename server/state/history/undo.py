@@ -24,6 +24,7 @@ from rostra.server.state.history.steps import (
     shared_after,
 )
 from rostra.server.state.history.versions import INTENTION, KV, VersionRow, intentions_name
+from rostra.server.state.key_value.lock import is_semaphore_in_use
 from rostra.wire.errors import Conflict
 
 #: The reasons why an object cannot be restored.
@@ -111,6 +112,8 @@ def _conflict(tables: Tables, step: Step) -> str:
     if wanted.is_purged:
         return PURGED
     if step.kind == KV and (row := tables.kv.get(wanted.name)) is not None and row.session:
+        return LOCKED
+    if step.kind == KV and is_semaphore_in_use(tables, wanted.name):
         return LOCKED
     versions = tables.versions[step.kind].of_name.get(wanted.name, [])
     written = bisect_right(versions, wanted.until_index, key=_until)

@@ -26,11 +26,21 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.range_max import RangeMax
 from rostra.server.state.engine.resource import Deletions, Resource, Table
-from rostra.server.state.engine.rows import KVRow, WireRow
+from rostra.server.state.engine.rows import KVRow, SessionRow, WireRow
 from rostra.server.state.engine.signals import Listing
 from rostra.server.state.engine.transaction import Leader, Tables, Tx, UnfilteredQuery, View
 from rostra.server.state.engine.watch_keys import after_prefix, directory_of, parent_directories
-from rostra.server.state.key_value.lock import ALL_KEYS, DELETED, RELEASED, Ending, begin_hold, lose_lock, session_of
+from rostra.server.state.key_value.lock import (
+    DELETED,
+    RELEASED,
+    Ending,
+    begin_hold,
+    lose_lock,
+    may_gain_holder,
+    session_of,
+    takes_closed_slot,
+)
+from rostra.server.state.key_value.semaphore import has_semaphore_name
 from rostra.wire.errors import BadRequest
 
 FLAGS_MAX = (1 << 64) - 1
@@ -59,9 +69,15 @@ class SetKey(Struct, frozen=True):
     def before_log(self, leader: Leader) -> SetKey:
         """Turn an acquire during a lock delay into a command that fails without changing anything.
 
-        That command still goes through the Raft log, so that a retry gets the same result.
+        That command still goes through the Raft log, so that a retry gets the same result. Before a write of a
+        semaphore, open the slots whose closed time has passed.
         """
-        return delayed(self.key) if self.acquire and leader.is_lock_delayed(self.key) else self
+        if self.acquire:
+            return delayed(self.key) if leader.is_lock_delayed(self.key) else self
+        if self.cas is not None and has_semaphore_name(self.key) and not may_gain_holder(leader.tables, self.key):
+            for key in (self.key, *leader.tables.closed_slots.get(self.key, ())):
+                leader.is_lock_delayed(key)
+        return self
 
     def apply(self, tx: Tx) -> bool:
         """Return True if written, or False if the compare-and-set or the lock operation fails."""
@@ -81,8 +97,7 @@ class SetKey(Struct, frozen=True):
             if session and session != self.acquire:
                 return False
             if not session:
-                closed = tx.tables.closed_locks.rows
-                if self.key in closed or ALL_KEYS in closed:  # the loss was still in the Raft log at `before_log`
+                if not may_gain_holder(tx.tables, self.key):  # the loss was still in the Raft log at `before_log`
                     return False
                 # A fencing token: higher than any that this key had before a restore.
                 session = self.acquire
@@ -93,6 +108,8 @@ class SetKey(Struct, frozen=True):
             if session != self.release:
                 return False
             session = ""
+        elif tx.tables.closed_locks.rows and takes_closed_slot(tx.tables, self.key, self.value):
+            return False
         if old is None:
             row = KVRow(self.key, self.value, self.flags, lock_index, session, tx.index, tx.index)
         elif (
@@ -395,6 +412,16 @@ def remove_row(tx: Tx, key: str, ending: Ending = DELETED) -> None:
     if old is not None and old.session:
         lose_lock(tx, key, session_of(tables, old.session), ending)
     tx.keys.append(key)
+
+
+def take_lock(tx: Tx, key: str, holder: SessionRow, ending: Ending) -> None:
+    """Take a lock from its holder, and release or delete the key as the holder's `Behavior` says."""
+    if holder.behavior == "delete":
+        remove_row(tx, key, ending)
+    else:
+        held = tx.tables.kv.rows[key]
+        write_row(tx, held._replace(session="", modify_index=tx.index), held)
+        lose_lock(tx, key, holder, ending)
 
 
 # Lists keys up to a separator, at a cost that follows the number of folders and not of the keys in them.

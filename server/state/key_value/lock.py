@@ -4,7 +4,11 @@ The lock itself is the session ID in the key's row (`kv.py`). Whatever removes t
 
 A *closed* lock cannot be acquired (`wire/conventions/lock_timing.py`). Its row in `closed_locks` survives restores and
 changes of leader. Only the leader knows when the time has passed, and then proposes `OpenLocks`. A short `LockDelay`,
-or a lower feature level, gets no row: only the servers' timers refuse the acquisition.
+or a lower feature level, gets no row: only the servers' timers refuse the acquisition. The row of a contender key also
+closes the slot that its session had in a semaphore (`semaphore.py`).
+
+Whatever gives a key a holder asks `may_gain_holder` first. The only exception is the copy of a live migration, because
+Consul has already granted those locks.
 
 A *hold* is the period during which one session has a lock. The newest 1,024 ended holds are kept for operators, even
 for deleted keys. Servers of the first release lack these tables, so nothing is recorded until all servers are upgraded.
@@ -12,32 +16,45 @@ for deleted keys. Servers of the first release lack these tables, so nothing is 
 
 from __future__ import annotations
 
-from typing import ClassVar, NamedTuple, TypedDict
+from typing import Annotated, ClassVar, NamedTuple, TypedDict
 
 from msgspec import Struct
 from sortedcontainers import SortedList
 
 from rostra.server.state.engine.effects import LockClosed, LockOpened
 from rostra.server.state.engine.lookups import Lookups
-from rostra.server.state.engine.resource import Resource, Table
+from rostra.server.state.engine.resource import Resource, Table, move
 from rostra.server.state.engine.rows import KVRow, MemberRow, SessionRow
 from rostra.server.state.engine.transaction import ServerCommand, Tables, Tx
+from rostra.server.state.key_value.semaphore import (
+    has_holders,
+    has_semaphore_name,
+    listed_holders,
+    parse_semaphore,
+    semaphore_of,
+)
 from rostra.wire.conventions.lock_timing import LOCK_DELAY_DEFAULT_MS, closed_ms
+from rostra.wire.feature_level import Since
 
 SINCE_LEVEL = 3
 CLOSED_LOCKS_LEVEL = 11
+#: From this feature level on, slots are closed too, and a restore gives a closed lock to nobody.
+CLOSED_SLOTS_LEVEL = 12
+#: At feature level 11, rows have a closed time that is shorter by this much. The timers do not.
+_SHORTER_AT_LEVEL_11_MS = 7000
 PAST_HOLDS_KEPT = 1024
-#: In `closed_locks`, this key closes every free lock. No KV key has that name.
+#: In `closed_locks`, this key closes every free lock and slot. No KV key has that name.
 ALL_KEYS = ""
 
 
 class ClosedLockRow(NamedTuple):
-    """A lock that was closed at `modify_index`, when `session` lost it."""
+    """A lock that was closed at `modify_index`, when `session` lost it and its slot in `semaphore`, if any."""
 
     key: str
     modify_index: int
     closed_ms: int
     session: str = ""
+    semaphore: Annotated[str, Since(12)] = ""
 
 
 class HoldRow(NamedTuple):
@@ -57,7 +74,7 @@ class Ending(NamedTuple):
     - "destroyed" or "expired": the session was destroyed, or its TTL expired.
     - "check-critical" or "check-gone": a check of the session failed or was removed. `about` is that check's ID.
     - "node-gone": the session's node was removed.
-    - "restored": a snapshot restore has replaced the key.
+    - "restored": a snapshot restore has replaced the key. `about` is "recovery" if a recovery or a rebuild has.
 
     `lock_delay_ms` is the lock delay in the history. `may_be_silent` is true if the node's silence may have caused
     the loss. The leader then subtracts that silence from the closed time.
@@ -72,6 +89,7 @@ class Ending(NamedTuple):
 RELEASED = Ending("released")
 DELETED = Ending("deleted")
 RESTORED = Ending("restored")
+RECOVERED = Ending("restored", "recovery")
 #: Holders give up their own locks in these ways, and the servers cannot tell who asked. So the lock is free at once.
 _VOLUNTARY = (RELEASED.why, DELETED.why)
 
@@ -131,15 +149,45 @@ class LockResource(Resource, commands=(OpenLocks, CloseAllLocks)):
         self.past_holds: Table[str, PastHoldRow] = Table(
             "past-holds", PastHoldRow, self._past_hold_changed, key=lambda row: row.key
         )
+        self.closed_slots: dict[str, list[str]] = {}  # semaphore -> keys of `closed_locks`
         self.closed_locks: Table[str, ClosedLockRow] = Table(
-            "closed-locks", ClosedLockRow, key=lambda row: row.key, stays=True
+            "closed-locks", ClosedLockRow, self._closed_lock_changed, key=lambda row: row.key, stays=True
         )
+
+    def _closed_lock_changed(self, key: str, old: ClosedLockRow | None, new: ClosedLockRow | None) -> None:
+        move(self.closed_slots, key, old.semaphore if old else "", new.semaphore if new else "")
 
     def _past_hold_changed(self, key: str, old: PastHoldRow | None, new: PastHoldRow | None) -> None:
         if old is not None:
             self.past_holds_by_age.remove((old.until_index, key))
         if new is not None:
             self.past_holds_by_age.add((new.until_index, key))
+
+
+def may_gain_holder(tables: Tables, key: str, *, free_slots: int = 0) -> bool:
+    """Return whether a lock or a semaphore may get a new holder. A semaphore would then have `free_slots` left."""
+    closed = tables.closed_locks.rows
+    return key not in closed and ALL_KEYS not in closed and len(tables.closed_slots.get(key, ())) <= free_slots
+
+
+def takes_closed_slot(tables: Tables, key: str, value: bytes) -> bool:
+    """Return whether writing `value` would give a closed slot of the semaphore `key` to a new holder."""
+    if not has_semaphore_name(key) or tables.level < CLOSED_SLOTS_LEVEL or may_gain_holder(tables, key):
+        return False
+    wanted = parse_semaphore(value)
+    before = listed_holders(tables, key) or frozenset()
+    if wanted is None or wanted.holders <= before:
+        return False
+    lost = {tables.closed_locks.rows[slot].session for slot in tables.closed_slots.get(key, ())}
+    holders = wanted.holders - (lost & before)  # a client need not remove those that have lost their slot
+    return not may_gain_holder(tables, key, free_slots=wanted.limit - len(holders))
+
+
+def is_semaphore_in_use(tables: Tables, key: str) -> bool:
+    """Return whether `key` is a semaphore with holders or closed slots, whose earlier versions must not return."""
+    if not has_semaphore_name(key) or tables.level < CLOSED_SLOTS_LEVEL:
+        return False
+    return has_holders(tables, key) or not may_gain_holder(tables, key)
 
 
 def begin_hold(tx: Tx, key: str) -> None:
@@ -156,8 +204,8 @@ def lose_lock(tx: Tx, key: str, holder: SessionRow, ending: Ending) -> None:
         close_lock(tx, key, holder, may_be_silent=ending.may_be_silent)
 
 
-def close_lock(tx: Tx, key: str, holder: SessionRow, *, may_be_silent: bool = False) -> None:
-    """Keep a lock closed until `holder` must have stopped."""
+def close_lock(tx: Tx, key: str, holder: SessionRow, *, may_be_silent: bool = False, semaphore: str = "") -> None:
+    """Keep a lock closed until `holder` must have stopped, and also its slot. Pass `semaphore` if that has changed."""
     tables = tx.tables
     if holder.lock_delay_ms < LOCK_DELAY_DEFAULT_MS:
         if holder.lock_delay_ms:
@@ -166,10 +214,15 @@ def close_lock(tx: Tx, key: str, holder: SessionRow, *, may_be_silent: bool = Fa
     member = member_of(tables, holder.node)
     for_ms = closed_ms(holder.lock_delay_ms, member.session_failure_timeout_ms if member else 0)
     tx.effect(LockClosed(key, for_ms, holder.node, for_ms - holder.lock_delay_ms if may_be_silent else 0))
-    if tables.level >= CLOSED_LOCKS_LEVEL:
-        earlier = tables.closed_locks.get(key)
-        longest_ms = max(for_ms, earlier.closed_ms if earlier else 0)
-        tx.put(tables.closed_locks, key, ClosedLockRow(key, tx.index, longest_ms, holder.id))
+    if tables.level < CLOSED_LOCKS_LEVEL:
+        return
+    earlier = tables.closed_locks.get(key) or ClosedLockRow(key, 0, 0)
+    if tables.level >= CLOSED_SLOTS_LEVEL:
+        semaphore = semaphore or semaphore_of(tables, key, holder.id) or earlier.semaphore
+    else:
+        for_ms -= _SHORTER_AT_LEVEL_11_MS
+    row = ClosedLockRow(key, tx.index, max(for_ms, earlier.closed_ms), holder.id, semaphore)
+    tx.put(tables.closed_locks, key, row)
 
 
 def session_of(tables: Lookups, session_id: str) -> SessionRow:

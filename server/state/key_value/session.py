@@ -22,11 +22,13 @@ from rostra.acl.authorizer import Authorizer
 from rostra.server.state.discovery.prepared_query import end_queries_of
 from rostra.server.state.engine.cursors import scan, scan_group
 from rostra.server.state.engine.effects import SessionCreated, SessionEnded, SessionRenewed
+from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Pair, Resource, Table, add, take
 from rostra.server.state.engine.rows import SessionRow, session_row
 from rostra.server.state.engine.transaction import PublicQuery, ServerCommand, Tables, Tx, View
 from rostra.server.state.key_value import kv
-from rostra.server.state.key_value.lock import Ending, lose_lock
+from rostra.server.state.key_value.lock import RECOVERED, Ending, session_of
+from rostra.server.state.key_value.semaphore import only_contends
 from rostra.wire.errors import BadRequest, Conflict
 
 LOCK_DELAY_MS_MAX = 60_000
@@ -146,6 +148,21 @@ class RenewSessions(Struct, ServerCommand, frozen=True):
                 tx.effect(SessionRenewed(session_id))
 
 
+class TakeAllLocks(Struct, ServerCommand, frozen=True):
+    """Take every lock and slot from its holder, because a recovery may have lost its release. The sessions stay."""
+
+    kind: ClassVar[str] = "lock.take-all"
+    since: ClassVar[int] = 12
+
+    def apply(self, tx: Tx) -> None:
+        tables = tx.tables
+        for session_id in paced(sorted(tables.locks_of)):
+            holder = session_of(tables, session_id)
+            for key in paced(sorted(tables.locks_of[session_id])):
+                if not only_contends(tables, key, session_id):
+                    kv.take_lock(tx, key, holder, RECOVERED._replace(lock_delay_ms=holder.lock_delay_ms))
+
+
 class SessionInfo(Struct, PublicQuery, frozen=True):
     """Query {id: SessionRow}, empty when there is no such session."""
 
@@ -199,7 +216,7 @@ class NodeSessions(Struct, PublicQuery, frozen=True):
 
 class SessionResource(
     Resource,
-    commands=(CreateSession, DestroySession, ExpireSession, RenewSessions),
+    commands=(CreateSession, DestroySession, ExpireSession, RenewSessions, TakeAllLocks),
     queries=(SessionInfo, Sessions, NodeSessions),
 ):
     """The table of sessions, indexed by node and by check."""
@@ -266,12 +283,7 @@ def _remove(tx: Tx, session_id: str, ending: Ending) -> None:
     row = tables.sessions.rows[session_id]
     ending = ending._replace(lock_delay_ms=row.lock_delay_ms)
     for key in sorted(tables.locks_of.get(session_id, ())):
-        if row.behavior == "delete":
-            kv.remove_row(tx, key, ending)
-        else:
-            held = tables.kv.rows[key]
-            kv.write_row(tx, held._replace(session="", modify_index=tx.index), held)
-            lose_lock(tx, key, row, ending)
+        kv.take_lock(tx, key, row, ending)
     end_queries_of(tx, session_id)
     tx.delete(tables.sessions, session_id)
     tx.delete(tables.renewals, session_id)

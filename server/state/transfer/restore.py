@@ -6,7 +6,8 @@ cluster itself are kept: its members, their keys and the deduplication table. Th
 (PARTS) are also kept if the snapshot has none. The new index is higher than those of both the old state and the
 snapshot, so that a blocking query's index never decreases.
 
-The catalog rows that agents own are kept too (`agent_rows.py`). Locks that change their holder are closed.
+The catalog rows that agents own are kept too (`agent_rows.py`). Locks that change their holder are closed
+(`restored_locks.py`).
 
 A secondary also keeps its copy of what the primary owns, because the snapshot's copy may lack revocations.
 """
@@ -22,7 +23,6 @@ from rostra.server.state.engine.effects import LockClosed
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Resource, Table
-from rostra.server.state.engine.rows import SessionRow
 from rostra.server.state.engine.snapshot import Loader
 from rostra.server.state.engine.transaction import OperatorCommand, ServerCommand, Tables, Tx
 from rostra.server.state.engine.watch_keys import parent_directories
@@ -31,11 +31,10 @@ from rostra.server.state.federation.lineage import LINEAGE_LEVEL, last_replicate
 from rostra.server.state.federation.primary import followed, has_reached_primary
 from rostra.server.state.federation.replication import REPLICATED, Change, is_replicated, overwrite, table_of
 from rostra.server.state.history.restoring import adapt_history, add_gaps
-from rostra.server.state.key_value.kv import write_row
-from rostra.server.state.key_value.lock import CLOSED_LOCKS_LEVEL, RESTORED, HoldRow, close_lock, lose_lock, session_of
+from rostra.server.state.key_value.lock import CLOSED_LOCKS_LEVEL, close_lock
 from rostra.server.state.membership.departure import SettleTokens
 from rostra.server.state.transfer.agent_rows import AGENT_ROWS_LEVEL, keep_agent_rows
-from rostra.wire.conventions.lock_timing import LOCK_DELAY_DEFAULT_MS
+from rostra.server.state.transfer.restored_locks import displaced_holders, take_displaced_locks
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
 
@@ -237,51 +236,3 @@ class ReplacementResource(Resource, commands=(StageState, ReplaceState, DropStag
             if number == 0:
                 self.coming = Loader(type(self)())  # type: ignore[arg-type]
             self.coming.feed(chunk)
-
-
-# Takes locks from their holders in a restore, which changes them all at once and tells no holder.
-
-
-def displaced_holders(current: Tables, restored: Tables) -> Iterator[tuple[str, SessionRow]]:
-    """Yield each key whose current holder does not hold it in the restored tables, with that holder."""
-    for session_id in paced(sorted(current.locks_of)):
-        session = session_of(current, session_id)
-        for key in paced(sorted(current.locks_of[session_id])):
-            if _holder_of(restored, key) != session_id:
-                yield key, session
-
-
-def take_displaced_locks(tx: Tx, current: Tables) -> None:
-    """Close the locks that the restored tables of `tx` take from a `current` holder.
-
-    The snapshot's holder of a closed lock loses it too. Its client may be a contender by now, and would start at once.
-    """
-    restored = tx.tables
-    displaced = dict(displaced_holders(current, restored))
-    for key in paced(sorted(displaced.keys() | restored.closed_locks.rows.keys())):
-        session = displaced.get(key)
-        closed = restored.closed_locks.get(key)
-        last_holder = _holder_of(current, key) or (closed.session if closed else "")
-        is_closed = closed is not None or (session is not None and session.lock_delay_ms >= LOCK_DELAY_DEFAULT_MS)
-        if is_closed and _holder_of(restored, key) not in ("", last_holder):
-            held = restored.kv.rows[key]
-            write_row(tx, held._replace(session="", modify_index=tx.index), held)
-            lose_lock(tx, key, session_of(restored, held.session), RESTORED)
-        if session is not None:
-            _lose_displaced(tx, key, session, current.holds.get(key))
-
-
-def _lose_displaced(tx: Tx, key: str, session: SessionRow, hold: HoldRow | None) -> None:
-    """Record the loss with the current holder's own acquisition, and keep that of the snapshot's holder."""
-    holds = tx.tables.holds
-    saved = tx.delete(holds, key)
-    if hold is not None:
-        tx.put(holds, key, hold)
-    lose_lock(tx, key, session, RESTORED._replace(lock_delay_ms=session.lock_delay_ms))
-    if saved is not None:
-        tx.put(holds, key, saved)
-
-
-def _holder_of(tables: Tables, key: str) -> str:
-    row = tables.kv.get(key)
-    return row.session if row is not None else ""

@@ -198,6 +198,7 @@ EXAMPLES = [
         _tombstones,
     ),
     Write("session.destroy", session.DestroySession("holder"), "kv", _session_with_locks),
+    Write("lock.take-all", session.TakeAllLocks(), "kv"),
     Write(
         "session.expire",
         lambda site: session.ExpireSession("holder", site.node.store.session_seen("holder")),

@@ -113,7 +113,7 @@ os.execv(argv[0], argv)
 PATIENT_ROSTRA = """
 import runpy
 from rostra.runtime.process import stored_sockets
-stored_sockets.ANNOUNCED_S = 100
+stored_sockets.RESTART_S = 100
 runpy.run_module("rostra.cli.main", run_name="__main__")
 """
 
@@ -159,7 +159,9 @@ def test_requests_during_an_agent_restart_wait_and_are_served(processes: Process
             assert again.wait(50) == 0
 
 
-def test_unacknowledged_restart_closes_the_http_port_of_a_lock_holder(processes: Processes, systemd: Systemd) -> None:
+def test_restart_without_a_fresh_lease_closes_the_http_port_of_a_lock_holder(
+    processes: Processes, systemd: Systemd
+) -> None:
     cluster = ProcessCluster(processes, ["s1"], ["c1"])
     cluster.start("s1")
     cluster.start("c1", env={"NOTIFY_SOCKET": str(systemd.path)})
@@ -168,6 +170,7 @@ def test_unacknowledged_restart_closes_the_http_port_of_a_lock_holder(processes:
     eventually("it is ready", lambda: "READY=1" in systemd.hear(), 20)
     agent.api.get("/v1/kv/job/.lock?consistent")
     cluster.agents["s1"].process.kill_tree()
+    assert agent.api.get("/v1/kv/job/.lock?consistent").status == 500  # the lease has aged meanwhile
     assert systemd.stop(agent.process, signal.SIGUSR2) == 0
     systemd.hear()
     assert {name.split()[0] for name in systemd.kept} == {"dns/udp", "dns/tcp", "deadline"}
@@ -192,12 +195,17 @@ def test_waiting_client_gets_an_error_if_the_start_outlasts_the_deadline() -> No
                 agent.kill()
 
 
-def test_session_renewal_shortens_the_watchdog(processes: Processes, systemd: Systemd) -> None:
+@pytest.mark.parametrize("holder", ["renews", "acquires", "watches"])
+def test_lock_holder_shortens_the_watchdog(processes: Processes, systemd: Systemd, holder: str) -> None:
     agent = processes.agent("a1", "-dev", env={"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": "30000000"})
     eventually("it is ready", lambda: "WATCHDOG=1" in systemd.hear() and agent.answers(), 20)
-    assert "WATCHDOG_USEC=12000000" not in systemd.hear()
-    agent.api.put("/v1/session/renew/adf4238a-882b-9ddc-4a9d-5b6758e4159e")
-    eventually("the timeout is shorter", lambda: "WATCHDOG_USEC=12000000" in systemd.hear())
+    assert "WATCHDOG_USEC=14000000" not in systemd.hear()
+    session = "adf4238a-882b-9ddc-4a9d-5b6758e4159e"
+    if holder == "watches":
+        agent.api.get("/v1/kv/job/.lock?index=1&wait=10ms")
+    else:
+        agent.api.put(f"/v1/session/renew/{session}" if holder == "renews" else f"/v1/kv/job?acquire={session}")
+    eventually("the timeout is shorter", lambda: "WATCHDOG_USEC=14000000" in systemd.hear())
     assert systemd.stop(agent.process) == 0
 
 

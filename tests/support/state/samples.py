@@ -213,6 +213,7 @@ SAMPLES = {
         departure.SettleTokens(),
         lock.OpenLocks((("a", 7),)),
         lock.CloseAllLocks(18_000),
+        session.TakeAllLocks(),
         failure.FailNode("n1"),
         failure.EndFailedSessions("n1", 7, ("s1",)),
         workload_tokens.LocalizeTokens((("a1", "a2"),)),

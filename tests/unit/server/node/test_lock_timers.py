@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from operator import itemgetter
+
 import pytest
 
 from rostra.server.node.lock_timers import REPORTED_S, LockTimers
@@ -15,16 +18,25 @@ def test_shorter_closing_does_not_open_a_lock_early() -> None:
 
 
 @pytest.mark.parametrize(
-    ("node", "announced", "expected_s"),
-    [("Web1", 0.0, 27.0), ("other", 0.0, 18.0), ("", 0.0, 18.0), ("web1", 18.0, 18.0)],
-    ids=["its node", "another node", "short lock delay", "after the closed time"],
+    ("barrier_at", "reports_at", "expected_s"),
+    [(8.0, [7.9], 21), (8.0, [7.9, 11.5, 12.0], 21), (8.0, [7.9, 8.9, 9.9, 10.9, 11.9], 13), (-50.0, [], 13)],
+    ids=["it died", "it restarted", "it reports", "it died long ago"],
 )
-def test_announced_restart_of_the_holders_agent_prolongs_the_closed_time(
-    node: str, announced: float, expected_s: float
+def test_silence_counts_from_a_followers_barrier_unless_the_follower_has_reported(
+    barrier_at: float, reports_at: list[float], expected_s: float
 ) -> None:
-    timers = LockTimers(lambda: 0.0)
-    timers.close("a", 18, node)
-    timers.restarts["web1"] = announced
+    now = 0.0
+    timers = LockTimers(lambda: now)
+    events = [(at, partial(timers.note_report, "follower")) for at in reports_at]
+    events.append((barrier_at, partial(timers.note_barrier, "follower")))
+    events.append((10.0, partial(timers.close, "a", 25, "web1", 10)))
+    for at, event in sorted(events, key=itemgetter(0)):
+        now = at
+        event()
+
+    now = 10.0 + REPORTED_S
+    timers.deduct_silence("web1", 0.0)
+
     assert timers.left_s("a") == expected_s
 
 

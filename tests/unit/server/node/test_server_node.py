@@ -382,7 +382,7 @@ async def test_lock_delay_blocks_acquisition() -> None:
     node = await _locked_and_lost(clock)
     assert await write(node, SetKey("lock", b"mine", acquire="next")) is False
     assert value_of(node, "lock") == b""
-    clock.now += 18.1
+    clock.now += 25.1
     kind, args = encode_value(SetKey("lock", b"mine", acquire="next"))
     assert await node.write(("client", 8, 8), kind, args) is True
 
@@ -580,7 +580,7 @@ async def test_snapshot_restarts_closed_locks_in_full_whatever_the_wall_clock_sa
     behind = server(clock=clock, wall=lambda: 1_800_000_000.0)
     clock.now += 3
     install(ahead, behind)
-    assert behind.lock_timers.running() == {"lock": 18}
+    assert behind.lock_timers.running() == {"lock": 25}
 
 
 async def test_snapshot_restarts_session_ttls_and_estimates_lock_delays_without_a_row() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -21,12 +22,12 @@ from rostra.agent.http.blocking.lock_clients import LockClients, may_monitor_loc
 from rostra.agent.http.routing import Request, Response
 from rostra.cli.jobs.mutex import SEMAPHORE_FLAGS
 from rostra.runtime.concurrency.tasks import Tasks
-from rostra.runtime.process import stored_sockets
+from rostra.runtime.process import stored_sockets, systemd
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.engine.rows import KVRow
 from rostra.server.state.key_value.kv import GetKey, KeyNames, ListKeys, SetKey
 from rostra.server.state.key_value.session import CreateSession
-from rostra.wire.conventions.lock_timing import LEASE_S, WIND_DOWN_S
+from rostra.wire.conventions.lock_timing import CLOSED_S, LEASE_S, OVERRUN_S, RESTART_S, RESTART_UNIT_S, SILENCE_S
 from rostra.wire.errors import NoLeader
 from tests.support.store_servers import StoreServers
 
@@ -120,6 +121,7 @@ class Host:
 @pytest.fixture
 async def new_host(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
     monkeypatch.setattr(lock_clients, "CHECK_EVERY_S", 0)
+    monkeypatch.setattr(systemd, "_limit_s", None)
     made = Host()
     await made.settle()
     yield made
@@ -312,12 +314,62 @@ async def test_new_agent_fails_requests_promptly_unless_its_start_is_expected(
     assert has_failed(request)
 
 
-@pytest.mark.parametrize(("outage_s", "expected"), [(LEASE_S, True), (LEASE_S + WIND_DOWN_S, False)])
-async def test_client_that_acquired_a_lock_may_hold_it_until_it_is_free(host: Host, outage_s, expected) -> None:
+async def test_new_agent_fails_requests_for_another_datacenter_promptly(host: Host) -> None:
+    host.remote.hang()
+    request = host.send("/v1/kv/a?consistent&dc=dc2")
+    await host.settle()
+    await host.wait(FIRST_CONTACT_S)
+    assert has_failed(request)
+
+
+async def test_new_agent_without_a_lease_lets_no_holder_wait_for_another_restart(new_host: Host, monkeypatch) -> None:
+    monkeypatch.setattr(stored_sockets, "left_s", lambda: RESTART_S)
+    new_host.home.hang()
+    new_host.locks.note(ACQUIRE)
+    assert new_host.clients.holders_may_wait_s() < RESTART_UNIT_S
+
+
+@pytest.mark.parametrize(("outage_s", "expected_s"), [(LEASE_S, OVERRUN_S), (CLOSED_S, SILENCE_S)])
+async def test_client_that_acquired_a_lock_may_hold_it_until_it_is_free(host: Host, outage_s, expected_s) -> None:
     await host.wait(outage_s, has_pings=False)
-    assert not host.clients.may_have_holders()
+    host.contact.leader_lost()
+    assert host.clients.holders_may_wait_s() == math.inf
     host.locks.note(ACQUIRE)
-    assert host.clients.may_have_holders() == expected
+    assert host.clients.holders_may_wait_s() == expected_s
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_watchdog_ends_a_frozen_agent_within_the_longest_silence(host: Host, seed: int) -> None:
+    rng = random.Random(seed)
+    datacenter = rng.choice(("", "dc2"))
+    await host.block(rng.choice((GetKey("app/a"), ListKeys("app/"))), datacenter)
+    await host.wait(1)
+    assert host.clients.watchdog_s() == lock_clients.WATCHDOG_S
+
+    (host.remote if datacenter else host.home).hang()
+    cut_off_s = rng.randint(1, round(LEASE_S / STEP_S)) * STEP_S
+    await host.wait(cut_off_s)
+
+    assert SILENCE_S - 1 <= cut_off_s + host.clients.watchdog_s() <= SILENCE_S
+
+
+@pytest.mark.parametrize("is_answered_at_once", [False, True])
+@pytest.mark.parametrize(("key", "expected_s"), [("app/a", lock_clients.WATCHDOG_S), ("config", math.inf)])
+async def test_watchdog_stays_short_between_the_requests_of_a_holder_only(
+    host: Host, key: str, expected_s: float, is_answered_at_once: bool
+) -> None:
+    if is_answered_at_once:
+        assert await host.home.results.live(GetKey(key)).ready(30)
+        request = Request("GET", f"/v1/kv/{key}?index=1", {})
+        request.last_query = GetKey(key)
+        await host.clients.serve(request, AsyncMock())
+    else:
+        (await host.block(GetKey(key))).cancel()
+    await host.wait(KEPT_S + 1)
+    assert host.clients.watchdog_s() == expected_s
+    await host.wait(STEP_S)
+    host.now += lock_clients.HOLDER_S
+    assert host.clients.watchdog_s() == math.inf
 
 
 class Watch:

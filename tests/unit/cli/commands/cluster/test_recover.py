@@ -100,7 +100,7 @@ def test_the_command_that_a_plan_ends_with_works(rostra_cli: Any, tmp_path: Path
     assert done.err == ""
     assert f"Written into {s2}: entry 6 of term 3, which makes the members" in done.out
     assert "1. s1, s3, s4, s5: must never be started again on the data that they have." in done.out
-    assert "No lock can be acquired for 18 s after the server starts" in done.out
+    assert "No lock can be acquired for 25 s after the server starts" in done.out
     assert lines(done.out, "Start s2 on") == [
         f"2. Start s2 on {s2} (or on a copy of it in its place, if that is not where it runs)."
     ]

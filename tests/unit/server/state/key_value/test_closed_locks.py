@@ -17,7 +17,7 @@ from rostra.server.state.membership.cluster import BindNode, ForgetNode, RaiseLe
 from rostra.server.state.membership.departure import RecordUsage, RemoveMember
 from rostra.server.state.membership.failure import EndFailedSessions, FailNode, serf_health
 from rostra.server.state.transfer.restore import ReplaceState
-from rostra.wire.conventions.lock_timing import LOCK_DELAY_DEFAULT_MS, WIND_DOWN_S, lease_s
+from rostra.wire.conventions.lock_timing import LOCK_DELAY_DEFAULT_MS, OVERRUN_S, WIND_DOWN_S, lease_s
 from tests.support.state.log import Log
 from tests.support.state.restore import dump, replace, stage
 
@@ -116,7 +116,7 @@ def test_every_loss_closes_the_lock_until_its_holder_has_stopped(log: Log, seed:
             else:
                 losses += 1
                 timeout_s = TIMEOUTS_MS[holder.node] / 1000
-                assert timers[key] / 1000 >= lease_s(timeout_s) + WIND_DOWN_S, command
+                assert timers[key] / 1000 >= lease_s(timeout_s) + OVERRUN_S + WIND_DOWN_S, command
                 assert closed[key].closed_ms >= timers[key]
                 assert key not in after
         if rng.random() < 0.7:
@@ -190,5 +190,18 @@ def test_lower_feature_level_starts_the_same_timers_and_stores_nothing(early_log
     snapshot = dump(log.store)
     hold(log, "first", "patient")
     replace(log, snapshot)
-    assert log.effects(LockClosed) == [LockClosed("job/a", 68_000, "patient")]
+    assert log.effects(LockClosed) == [LockClosed("job/a", 75_000, "patient")]
     assert not log.store.tables.closed_locks.rows
+
+
+def test_level_11_stores_the_same_rows_as_its_release_and_starts_the_longer_timer(early_log: Log) -> None:
+    log = early_log
+    log.do(RaiseLevel(11))
+    join(log, "usual")
+    hold(log, "first")
+    snapshot = dump(log.store)
+    log.do(DestroySession("first"))
+    assert log.effects(LockClosed) == [LockClosed("job/a", 25_000, "usual")]
+    assert log.store.tables.closed_locks.rows["job/a"].closed_ms == 18_000
+    replace(log, snapshot)
+    assert holders(log)["job/a"].id == "first"

@@ -1,0 +1,77 @@
+"""Recognizes the semaphores that Consul's clients build from keys. The clients move the slots themselves.
+
+    PREFIX/.lock      {"Limit": 2, "Holders": {SESSION: true}}, or with a list of sessions; written by check-and-set
+    PREFIX/SESSION    the *contender key*, which that session has locked
+
+A session has a *slot* while it is among the holders and has its contender key. `lock.py` closes lost slots.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from rostra.server.state.engine.lookups import Lookups
+
+NAME = ".lock"
+#: A value with more objects and arrays is no semaphore. The depth that a parser accepts would differ between servers.
+_CONTAINERS_MAX = 16
+
+
+class Semaphore(NamedTuple):
+    limit: int
+    holders: frozenset[str]
+
+
+class _Value(msgspec.Struct, rename="pascal"):
+    limit: int
+    holders: dict[str, bool] | list[str] | None
+
+
+def has_semaphore_name(key: str) -> bool:
+    return key == NAME or key.endswith("/" + NAME)
+
+
+def parse_semaphore(value: bytes) -> Semaphore | None:
+    """Return the semaphore in the value of a key `PREFIX/.lock`, or None if that is something else."""
+    if value.count(b"{") + value.count(b"[") > _CONTAINERS_MAX:
+        return None
+    try:
+        parsed = msgspec.json.decode(value, type=_Value)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+    return Semaphore(parsed.limit, frozenset(parsed.holders or ()))
+
+
+def listed_holders(tables: Lookups, key: str) -> frozenset[str] | None:
+    """Return the sessions that the key `PREFIX/.lock` lists, or None if it is no semaphore."""
+    row = tables.kv.get(key)
+    semaphore = parse_semaphore(row.value) if row is not None else None
+    return None if semaphore is None else semaphore.holders
+
+
+def semaphore_of(tables: Lookups, key: str, session_id: str) -> str:
+    """Return the semaphore's key if `key` is the contender key of a session that it lists. Otherwise return ""."""
+    beside = _beside(key, session_id)
+    return beside if beside and session_id in (listed_holders(tables, beside) or ()) else ""
+
+
+def only_contends(tables: Lookups, key: str, session_id: str) -> bool:
+    """Return whether `key` is the contender key of a session that is waiting for a slot."""
+    beside = _beside(key, session_id)
+    holders = listed_holders(tables, beside) if beside else None
+    return holders is not None and session_id not in holders
+
+
+def has_holders(tables: Lookups, key: str) -> bool:
+    """Return whether a session has a slot of the semaphore `key`."""
+    prefix = key.removesuffix(NAME)
+    rows = ((one, tables.kv.get(prefix + one)) for one in listed_holders(tables, key) or ())
+    return any(row is not None and row.session == one for one, row in rows)
+
+
+def _beside(key: str, session_id: str) -> str:
+    """Return `PREFIX/.lock` if `key` is `PREFIX/SESSION`, and otherwise ""."""
+    prefix, slash, name = key.rpartition("/")
+    return prefix + slash + NAME if name and name == session_id else ""
