@@ -15,7 +15,6 @@ from typing import Any
 from msgspec import Struct
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
-from rostra.mesh.jwt_requirements import WORD_LEVEL
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.node.forwarding import Origin, Spawn
 from rostra.server.node.handover import write_after_handover
@@ -483,7 +482,7 @@ def _query(served: Served, kind: str, args: dict[str, object]) -> Query[object]:
         raise TooLarge(f"more than {STREAMS_MAX} watches on one connection")
     query: Query[object] = QUERY_VOCABULARY.decode(kind, args)
     check_arguments(args)
-    return query if served.peer.level >= WORD_LEVEL else for_older_agent(query)
+    return for_older_agent(query, served.peer.level)
 
 
 class Pings:
