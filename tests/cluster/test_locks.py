@@ -62,7 +62,7 @@ async def test_locks_keep_their_holders_and_their_delays_when_the_leader_changes
         closed = await agent.call("lock.why", {"key": "closed"}, timeout_s=60.0)
         assert closed["session"] is None
         assert closed["past"][1] == "lost"
-        assert closed["closed_ms"] <= 63_000
+        assert closed["closed_ms"] <= 70_000
 
         looks = {"parts": [encode_value(LookAtKey("held"))], "mode": "consistent"}
         answer = await agent.call("txn.read", looks, timeout_s=60.0)

@@ -107,6 +107,7 @@ class LockClients:
         self._groups: dict[_Subject, _Group] = {}
         self._unexamined: dict[_Group, None] = {}
         self._holders: dict[_Group, None] = {}  # the groups that may concern a lock
+        self._ended: dict[_Subject, None] = {}  # of the requests that were answered before they got a group
         self._reviewed_at = contact.now()
         self._is_overdue = False
         self._is_checking = False
@@ -159,7 +160,7 @@ class LockClients:
                 if self._waiting.pop(interrupt, None) is None:
                     self._leave_group(interrupt)
                 elif self._contact.now() - self._holder_at >= REVIEW_EVERY_S:
-                    self._examine_ended(request)
+                    self._note_ended(request)
                 del interrupt  # it refers to the task, whose exception refers to this frame
             self._on_repeat()
             await asyncio.sleep(REPEAT_AFTER_S)
@@ -180,11 +181,12 @@ class LockClients:
         try:
             self._group_requests()
             self._examine_groups()
+            self._examine_ended()
             self._fail_expired()
         finally:
             self._is_checking = False
-            if self._waiting or self._groups or (self._home.is_kept and not self._tasks.stopped):
-                self._check_later(0 if self._unexamined else CHECK_EVERY_S)
+            if self._waiting or self._groups or self._ended or (self._home.is_kept and not self._tasks.stopped):
+                self._check_later(0 if self._unexamined or self._ended else CHECK_EVERY_S)
 
     def _group_requests(self) -> None:
         """Put each new request into its group, and move those that have begun their read since the last check."""
@@ -262,9 +264,14 @@ class LockClients:
                 systemd.limit_watchdog(self.watchdog_s)
         return versions is not None
 
-    def _examine_ended(self, request: Request) -> None:
-        """Examine a request that has ended before it was put into a group."""
-        if not self._tasks.stopped and self._is_of_holder(self._subject_of(request)):
+    def _note_ended(self, request: Request) -> None:
+        if not self._tasks.stopped:
+            self._ended[self._subject_of(request)._replace(min_index=0)] = None
+
+    def _examine_ended(self) -> None:
+        some = [self._ended.popitem()[0] for _ in range(min(len(self._ended), _WATCHES_PER_STEP))]
+        if any(map(self._is_of_holder, some)):
+            self._ended.clear()
             self._note_holder()
 
     def _is_of_holder(self, subject: _Subject) -> bool:
