@@ -24,7 +24,7 @@ from rostra.wire.conventions.refused_traffic import Problem
 
 SOURCE = "x-rostra-source"
 _NOW = "x-rostra-now"
-OWN_HEADERS = (SOURCE, _NOW)
+OWN_HEADERS = (SOURCE, _NOW, "x-envoy-attempt-count")
 _RATE = "filters.http.local_ratelimit.v3.LocalRateLimit"
 _FAULT = "filters.http.fault.v3.HTTPFault"
 #: Maximum number of sources with their own token bucket, for a rate limit on `*`.

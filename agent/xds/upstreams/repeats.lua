@@ -1,7 +1,9 @@
 -- Ends a request once two of its attempts may have reached an application: see repeats.py.
--- Envoy runs both functions for each attempt. The dynamic metadata lasts for the whole request.
+-- Envoy runs both functions for each retry, and the second also for a first attempt that a proxy has returned.
+-- The dynamic metadata lasts for the whole request.
 local NAMESPACE = "rostra.repeats"
 local SENT = "x-rostra-sent"
+local ATTEMPT = "x-envoy-attempt-count"
 local UNSENT = "x-rostra-unsent"
 local SURELY = "1"
 local DELIVERIES_MAX = 2
@@ -18,6 +20,7 @@ function envoy_on_request(handle)
   local headers = handle:headers()
   local bytes = headers:get(SENT)
   headers:remove(SENT)
+  headers:remove(ATTEMPT)
   if bytes == "0" then
     return
   end

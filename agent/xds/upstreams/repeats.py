@@ -6,6 +6,9 @@ deliver, and report a lost connection in the header `x-rostra-unsent`.
 Envoy has one retry count for all conditions, and an undelivered request needs a higher one. So the router may retry
 that often after a lost connection too, and repeats.lua stops it. That script is an upstream HTTP filter, which Envoy
 runs for each attempt. It sees no resets, but learns from a byte counter whether the last attempt was written.
+
+Running the script for every request would cost a fifth of the throughput. It therefore runs only for a retry, and for a
+response of the destination's proxy that will cause one.
 """
 
 from __future__ import annotations
@@ -14,12 +17,15 @@ from functools import cache
 from importlib.resources import files
 
 from rostra.agent.xds import shapes
-from rostra.agent.xds.shapes import LISTENERS, REASON, ROUTES, Compiled, extension, header
+from rostra.agent.xds.shapes import LISTENERS, REASON, ROUTES, UNSENT, Compiled, extension, header, typed
 from rostra.mesh.fields import Json
 
 _SAFE = shapes.header_tests({"Methods": ("GET", "HEAD", "OPTIONS")})
 _SCRIPT = _NAMESPACE = "rostra.repeats"
 _COUNTER = "rostra.sent_bytes"
+#: Envoy sets this header before it applies a route's header changes, and again for each retry. So once the changes
+#: remove it, only a retry has it.
+_ATTEMPT = "x-envoy-attempt-count"
 _IS_ENABLED = {"@type": "type.googleapis.com/envoy.config.route.v3.FilterConfig", "config": Json()}
 #: Gives the script's response the reason that Envoy would have given for the last attempt.
 _LOST = {
@@ -38,11 +44,16 @@ def limit(compiled: Compiled) -> None:
     """Add the filters to the compiled outbound listeners, and enable them on the routes of `of_safe_methods`."""
     for key, body in compiled.resources.items():
         if key[0] == ROUTES and "virtual_hosts" in body:
-            hosts = [host | {"routes": [*map(_enabled, host["routes"])]} for host in body["virtual_hosts"]]
-            compiled.resources[key] = body | {"virtual_hosts": hosts}
+            compiled.resources[key] = body | {"virtual_hosts": [*map(_marking_retries, body["virtual_hosts"])]}
         elif key[0] == LISTENERS and body.get("enable_reuse_port") is False:  # escape hatches stay unchanged
             chains = [one | {"filters": [*map(_with_filters, one["filters"])]} for one in body["filter_chains"]]
             compiled.resources[key] = body | {"filter_chains": chains}
+
+
+def _marking_retries(host: Json) -> Json:
+    removed = [*host.get("request_headers_to_remove", ()), _ATTEMPT]
+    routes = [*map(_enabled, host["routes"])]
+    return host | {"routes": routes, "include_request_attempt_count": True, "request_headers_to_remove": removed}
 
 
 def _enabled(route: Json) -> Json:
@@ -72,7 +83,28 @@ def _filters() -> list[Json]:
     source = {"inline_string": files(__package__).joinpath("repeats.lua").read_text()}
     script = extension("filters.http.lua.v3.Lua", default_source_code=source, clear_route_cache=False)
     return [
-        counter | {"name": _COUNTER, "disabled": True},
-        script | {"name": _SCRIPT, "disabled": True},
+        _only_if(_COUNTER, counter, _has("Request", _ATTEMPT)),
+        _only_if(_SCRIPT, script, _has("Request", _ATTEMPT), _has("Response", UNSENT)),
         extension("filters.http.upstream_codec.v3.UpstreamCodec"),
     ]
+
+
+def _only_if(name: str, http_filter: Json, *predicates: Json) -> Json:
+    """Return a disabled filter that creates `http_filter` as soon as one of the predicates matches."""
+    action = {
+        "name": name,
+        "typed_config": typed("filters.http.composite.v3.ExecuteFilterAction", typed_config=http_filter),
+    }
+    matchers = [{"predicate": one, "on_match": {"action": action}} for one in predicates]
+    config = typed(
+        "common.matching.v3.ExtensionWithMatcher",
+        extension_config=extension("filters.http.composite.v3.Composite"),
+        xds_matcher={"matcher_list": {"matchers": matchers}},
+    )
+    return {"name": name, "typed_config": config, "disabled": True}
+
+
+def _has(side: str, name: str) -> Json:
+    value = {"@type": f"type.googleapis.com/envoy.type.matcher.v3.Http{side}HeaderMatchInput", "header_name": name}
+    is_present = {"safe_regex": {"google_re2": Json(), "regex": ".+"}}
+    return {"single_predicate": {"input": {"name": name, "typed_config": value}, "value_match": is_present}}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socketserver
 from collections import Counter
 from collections.abc import Iterator
@@ -47,7 +48,7 @@ class Crashing(socketserver.ThreadingTCPServer):
                 self.runs[path] += 1
                 if self.runs[path] <= int(path.split("/")[1] or 0):
                     return
-                status = b"500 Leaked" if b"x-rostra" in head.lower() else b"200 OK"
+                status = b"500 Leaked" if re.search(rb"(?is)x-rostra|^GET.*attempt-count", head) else b"200 OK"
                 request.sendall(b"HTTP/1.1 %s\r\nx-app: any\r\nContent-Length: 0\r\n\r\n" % status)
 
 
@@ -102,7 +103,7 @@ def site(module_processes: Processes) -> Iterator[Any]:
             ("sidecar", name): at for name, at in zip(names, caller(agent, "web", *names))
         }
         for one in at.values():
-            eventually("the path works", lambda one=one: ask(one).status == 200, 60)
+            eventually("the path works", lambda one=one: ask(one).status == 200, 20)
             reaches(one, "any")
         yield SimpleNamespace(agent=agent, at=at, runs=runs)
 
