@@ -51,7 +51,7 @@ def version_with(version: str, sources: Collection[str]) -> str:
 
 
 def patched(kind: str, dumped: Json, sources: Collection[str]) -> Json:
-    """Return a route configuration or RBAC filter that also refuses `sources`, in place of those of an earlier patch."""
+    """Return a route configuration or RBAC filter that also refuses `sources`. An earlier patch is replaced."""
     body = {key: value for key, value in dumped.items() if key != "@type"}
     names = [ANY] if ANY in sources else sorted(sources)
     if kind == ROUTES:
