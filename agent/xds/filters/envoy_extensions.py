@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from rostra.agent.xds import defaults, shapes
+from rostra.agent.xds import defaults, proxy_protocol, shapes
 from rostra.agent.xds.authorization import rbac
 from rostra.agent.xds.authorization.rules import FILTER
 from rostra.agent.xds.filters import jwt, limits, older_connections, scripts
@@ -78,8 +78,26 @@ def extend(compiled: Compiled, extensions: Extensions) -> None:
             continue
         direction = body.get("traffic_direction", "").lower()
         if direction and (own := [one for one in extensions.items if one.listeners in (direction, API_GATEWAY)]):
-            chains = [_extended_chain(compiled, extensions, own, chain) for chain in body["filter_chains"]]
-            compiled.resources[key] = body | {"filter_chains": chains}
+            extended = (
+                _for_unlisted(compiled, extensions, own, chain)
+                if proxy_protocol.is_for_unlisted(body, chain)
+                else _extended_chain(compiled, extensions, own, chain)
+                for chain in body["filter_chains"]
+            )
+            compiled.resources[key] = body | {"filter_chains": list(extended)}
+
+
+def _for_unlisted(compiled: Compiled, extensions: Extensions, own: list[Extension], chain: Json) -> Json:
+    """Extend a chain so that no extension sees the addresses in a PROXY header."""
+    if chain.get("filters") and any(one.authorizer and one.authorizer.protocol == "grpc" for one in own):
+        chain = proxy_protocol.refusing_any_change(compiled.own, chain)
+    unclaimed = [
+        one._replace(arguments=one.arguments | {"Script": proxy_protocol.unclaimed_script(one.arguments["Script"])})
+        if "Script" in one.arguments
+        else one
+        for one in own
+    ]
+    return _extended_chain(compiled, extensions, unclaimed, chain)
 
 
 def _extended_chain(compiled: Compiled, extensions: Extensions, own: list[Extension], chain: Json) -> Json:

@@ -73,15 +73,14 @@ def _listener(own: Own, body: Json) -> Json:
         chains.append(chain | some(filters=filters))
     if logs and "DisableListenerLogs" not in logs and direction:
         tests = ["connection.transport_failure_reason.contains('CERTIFICATE_VERIFY_FAILED')"]
-        loggers = []
-        if proxy_protocol.LISTENER_FILTER in body.get("listener_filters", ()):
-            has_claimed = f"connection.termination_details.contains('{proxy_protocol.REASON}')"
-            if own.setting.keeps_earlier_listeners:
-                tests.append(has_claimed)
-            else:
-                loggers.append(_logger(own, "log", direction, shapes.holds(has_claimed), is_unlisted=True))
-        loggers.append(_logger(own, "log", direction, _any(_flagged("NR"), shapes.holds(" || ".join(tests)))))
-        body = body | {"access_log": [*body.get("access_log", ()), *loggers]}
+        reads_headers = proxy_protocol.LISTENER_FILTER in body.get("listener_filters", ())
+        if reads_headers:
+            tests.append(f"connection.termination_details.contains('{proxy_protocol.REASON}')")
+        # A connection that has matched no filter chain is not known to come from a listed peer.
+        is_unlisted = reads_headers and not own.setting.keeps_earlier_listeners
+        is_refused = _any(_flagged("NR"), shapes.holds(" || ".join(tests)))
+        logger = _logger(own, "log", direction, is_refused, is_unlisted=is_unlisted)
+        body = body | {"access_log": [*body.get("access_log", ()), logger]}
     return body | {"filter_chains": chains}
 
 
