@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -38,6 +39,7 @@ _UPDATE_POLLS = 10
 #: A proxy's problem with a target at another site. The upstream's own steps report it, and consider its failover.
 _OF_OTHER_SITE = re.compile(r"the upstream \S+: ")
 #: A problem with an authorization server. It is reported after the tests of that server, which are more specific.
+_ON_ITS_HOST = re.compile("run `rostra mesh check (.+)` on a host of that service")
 _OF_AUTHORIZER = re.compile("builtin/ext-authz: ")
 _OTHER_TOKEN = "set CONSUL_HTTP_TOKEN to the service's token or to a management token"  # noqa: S105
 _NEEDS_SERVERS = Result(
@@ -123,9 +125,26 @@ def _results(call: Call, name: str, only: str) -> Iterator[Result]:
             yield Result(FAIL, "registration", str(error), "register it here with connect { sidecar_service {} }")
         return
     for proxy in proxies:
-        yield from _guarded(f"proxy {proxy['ID']}", _of_proxy(call, proxy, only))
+        for result in _guarded(f"proxy {proxy['ID']}", _of_proxy(call, proxy, only)):
+            yield _with_external_remedy(call, result)
     if proxies and (problem := proxies[0].get("TracesProblem")):  # last, so that it hides no failure of traffic
         yield Result(FAIL, "traces", problem["Reason"], problem["Fix"])
+
+
+def _with_external_remedy(call: Call, result: Result) -> Result:
+    """Correct advice to check a service on its own host, if that service is only behind terminating gateways."""
+    if advice := _ON_ITS_HOST.fullmatch(result.fix):
+        (service,) = shlex.split(advice[1])
+        with suppress(ApiError):
+            if gateways := _gateways_of(call, service):
+                check = f"rostra mesh check {shell_words(gateways[0])} {shell_words(service)}"
+                fix = (
+                    f"{service} is behind the terminating gateway {gateways[0]}: on that gateway's host, run `{check}`,"
+                    f" and test that {service} accepts connections at its registered address, with the TLS settings of"
+                    " the gateway's entry"
+                )
+                return result._replace(fix=fix)
+    return result
 
 
 def _guarded(name: str, results: Iterable[Result]) -> Iterator[Result]:
@@ -353,9 +372,11 @@ def _inbound(check: _Check, settings: Json) -> Iterator[Result]:
     local = mesh_probes.application_of(settings)
     if local.port or local.path:
         application = mesh_probes.application(local)
-        yield application
         if application.status == FAIL:  # the sidecar then refuses handshakes
+            # A batch job never listens, and its upstreams work all the same.
+            yield application._replace(status=NOTE) if check.only else application
             return
+        yield application
         if check.call["path"] and not check.only and check.proxy["Envoy"] and not check.is_offline:
             chain = check.call.client.get(path("discovery-chain", check.proxy["Service"]))["Chain"]
             protocol = (settings.get("Config") or {}).get("protocol") or chain["Protocol"]
@@ -520,6 +541,10 @@ def _of_chain(check: _Check, name: str, chain: Json) -> Iterator[Result]:
                 f"see `rostra explain service {shell_words(name)}`; each instance needs a sidecar and must match the"
                 " subset"
             )
+            if gateways := [one for target in targets for one in _gateways_of(check.call, target["Service"])]:
+                fix = (
+                    f"start the terminating gateway, or run `rostra mesh check {shell_words(gateways[0])}` on its host"
+                )
             if refusals:
                 fix = "repair that sidecar; `rostra proxy status` on its host has the details"
             if is_filtered:
@@ -571,12 +596,21 @@ def healthy_nodes(call: Call, target: Json) -> list[str]:
     service = target["Service"]
     subset = target["Subset"]
     rows = usable_instances(call, service, subset.get("Filter"))
-    for gateway in (
-        () if client.get(path("health", "connect", service)) else client.get(path("config", "terminating-gateway"))
-    ):
-        if any(one["Name"].lower() in ("*", service.lower()) for one in gateway["Services"] or ()):
-            rows += client.get(path("health", "service", gateway["Name"]))
+    for gateway in () if client.get(path("health", "connect", service)) else _gateways_of(call, service):
+        rows += client.get(path("health", "service", gateway))
     return [row["Node"]["Node"] for row in rows if serves(status_of(row), bool(subset.get("OnlyPassing")))]
+
+
+def _gateways_of(call: Call, service: str) -> list[str]:
+    """Return the terminating gateways that serve a service. There are none if it has an instance in the mesh."""
+    rows = call.client.get(path("health", "connect", service))
+    if any(row["Service"].get("Kind") != "terminating-gateway" for row in rows):
+        return []
+    return [
+        gateway["Name"]
+        for gateway in call.client.get(path("config", "terminating-gateway"))
+        if any(one["Name"].lower() in ("*", service.lower()) for one in gateway["Services"] or ())
+    ]
 
 
 def _through_listener(check: _Check, upstream: Json, chain: Json, service: str, instances: int = 0) -> Iterator[Result]:
@@ -677,6 +711,7 @@ COMMANDS = {
         http_flags="agent",
         text="Run it on the host of the service. It stops at the first failure, and ends with real traffic: a TLS\n"
         "handshake, an idle TCP connection, a GET or a gRPC call. That needs service:write on the service.\n"
+        "With UPSTREAM, the service itself need not listen.\n"
         "Root needs no token for a service in the agent's configuration files.\n"
         "It follows an upstream to other datacenters and peers. To test a call from another site, name its source as\n"
         "peer:SITE/SERVICE and a local service as UPSTREAM; that works at any agent, and sends no traffic.\n"
