@@ -46,6 +46,4 @@ def _is_undelivered(attempt: Mapping[str, object]) -> bool:
         str(attempt.get("unsent")) == SURELY
         or attempt.get("header_bytes") == 0
         or bool(_UNCONNECTED.search(str(attempt.get("flags"))))
-        # In TLS 1.3, a client sends its request before it learns that its certificate is refused.
-        or "ALERT" in str(attempt.get("failure"))
     )

@@ -34,7 +34,6 @@ _SOCKET = "%DOWNSTREAM_DIRECT_LOCAL_ADDRESS% %DOWNSTREAM_DIRECT_REMOTE_ADDRESS%"
 _OF_ATTEMPT = {
     "attempt_of": _REQUEST_ID,
     "flags": "%RESPONSE_FLAGS%",
-    "failure": "%UPSTREAM_TRANSPORT_FAILURE_REASON%",
     "header_bytes": "%UPSTREAM_HEADER_BYTES_SENT%",
     "unsent": f"%RESP({UNSENT}):8%",
 }
