@@ -306,7 +306,7 @@ TESTS = (
     ),
     Test(
         "envoy",
-        "Envoy runs for each proxy that needs it, and accepts its configuration",
+        "each proxy responds, and Envoy runs for those that need it and accepts their configuration",
         "correct the error, then run `rostra mesh check SERVICE`",
         processes.envoy,
         notes=processes.envoy_notes,

@@ -153,6 +153,8 @@ class Envoys:
     extension_problems: dict[str, list[Problem]] = field(default_factory=dict)
     #: By proxy ID: its ports on which another process listens too.
     port_conflicts: dict[str, list[str]] = field(default_factory=dict)
+    #: The IDs of the built-in proxies that do not respond to the agent.
+    unresponsive: set[str] = field(default_factory=set)
     probe_errors: dict[str, str] = field(default_factory=dict)
     reached_limits: ReachedLimits = field(default_factory=ReachedLimits)
     #: Milliseconds that an Envoy takes to acknowledge or reject an update.

@@ -36,6 +36,8 @@ class ProxyCommands:
         self._turn = asyncio.Lock()
         self._looking = asyncio.Lock()  # at most one read-only command queues before one that closes connections
         self._open: _Command | None = None
+        #: Whether a process that runs commands has asked for its snapshot.
+        self.has_taker = False
 
     async def give(self, text: dict[str, object]) -> list[dict[str, Any]] | None:
         """Send a command to the proxy, and return the reply of each process that received the command.
@@ -61,6 +63,7 @@ class ProxyCommands:
         return last_id is not None and self._open is not None and self._open.text["ID"] != last_id
 
     def take(self, last_id: str | None) -> dict[str, object] | None:
+        self.has_taker |= last_id is not None
         if self._open is None or not self.is_due(last_id):
             return None
         self._open.taken += 1

@@ -9,6 +9,7 @@ from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.config.tls import GRPC
 from rostra.agent.context import Agent
 from rostra.agent.envoy.ads_ports import AdsPorts
+from rostra.agent.envoy.monitoring.builtin_liveness import report_unresponsive_proxies
 from rostra.agent.envoy.monitoring.canary_stats import report_canary_stats
 from rostra.agent.envoy.monitoring.health import report_problems
 from rostra.agent.envoy.monitoring.limit_stats import watch_limits
@@ -95,6 +96,7 @@ def _start_tasks(tasks: Tasks, agent: Agent) -> None:
     tasks.supervise("problems of Envoy", partial(report_problems, envoys, report))
     tasks.supervise("report problems of proxies", lambda: report.keep_sending(agent.servers))
     tasks.supervise("refusing sidecars", partial(report_refusing_sidecars, envoys))
+    tasks.supervise("unresponsive proxies", partial(report_unresponsive_proxies, envoys))
     tasks.supervise("port conflicts", partial(report_port_conflicts, envoys))
     tasks.supervise("errors of application probes", partial(report_probe_errors, envoys))
     tasks.supervise("limits of Envoy", partial(watch_limits, envoys))

@@ -21,7 +21,7 @@ from rostra.agent.doctor.judges.verdict import (
     not_applicable,
 )
 from rostra.agent.run import FDS_NEEDED
-from rostra.agent.xds.pinned import missing_fixes
+from rostra.agent.xds.pinned import missing_fixes, untested
 from rostra.runtime.consul_version import CURRENT, LEGACY
 from rostra.wire.values.address import host_port
 
@@ -188,7 +188,7 @@ def envoy(facts: Facts) -> Verdict:
 
 def envoy_notes(facts: Facts) -> list[str]:
     versions = facts.api.envoy_versions if facts.api else ()
-    return list(filter(None, map(missing_fixes, versions)))
+    return list(filter(None, (missing_fixes(one) or untested(one) for one in versions)))
 
 
 def refused_traffic(facts: Facts) -> Verdict:

@@ -24,6 +24,8 @@ from rostra.agent.envoy.supervision.succession import builtin_name, envoy_name, 
 from rostra.agent.proxycfg.upstreams import bind_of, upstreams_of
 from rostra.agent.registration.leader_report import LeaderReport
 from rostra.agent.registration.proxy_choice import service_of
+from rostra.agent.xds import pinned
+from rostra.agent.xds.shapes import LISTENERS, Compiled
 from rostra.agent.xds.traffic import Traffic
 from rostra.connect_proxy.gateway.snapshot import SITE, GatewaySnapshot
 from rostra.connect_proxy.snapshot import Address, Leaf
@@ -47,6 +49,11 @@ ALARM_S = 14 * 86400
 _WORST_FIRST = (REFUSES_ALL, REFUSES_SOME, WARNING)
 _UNREADABLE = re.compile("unable to read file|Invalid path|unable to add filesystem watch")
 _PAUSED = Problem("it refuses new calls: it is in maintenance mode, and the catalog cannot be updated", REFUSES_SOME)
+_UNRESPONSIVE = Problem(
+    "the process of its built-in proxy does not respond: it is frozen, overloaded or has exited. Resume it if `ps`"
+    " shows the state T. Otherwise kill it, and start it again unless the agent or rostra-proxies runs it",
+    REFUSES_SOME,
+)
 _EARLIER_ENVOY = (
     "its Envoy was started by a release before 0.7.0, so it can lose the last bytes of a TCP connection, and tries to"
     " connect for minutes. Reload rostra-proxies, or restart an Envoy that you start with a new bootstrap configuration"
@@ -275,6 +282,10 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[Problem]:
             yield Problem(envoys.probe_errors[proxy_id])
         if feed.short_drain and feed.short_drain.remedy and envoys.configs.tcp_engine == "envoy":
             yield Problem(str(feed.short_drain))
+        if pinned.discards_bytes(feed.version) and _relays_tcp(feed.proxies[proxy_id].compiled):
+            yield Problem(
+                f"its TCP connections can lose their last bytes before a reset. {pinned.untested(feed.version)}"
+            )
     elif envoys.needs_envoy(proxy_id):
         yield _of_missing_envoy(envoys, proxy_id)
     elif row and row.kind == MESH:
@@ -287,12 +298,20 @@ def problems_of(envoys: Envoys, proxy_id: str) -> Iterator[Problem]:
         yield Problem(f"no Envoy has connected for this gateway{advice}")
     if followed := envoys.configs.followed(proxy_id):
         yield from followed.resolved.problems
+    if proxy_id in envoys.unresponsive:
+        yield _UNRESPONSIVE
     if stalled := envoys.move_problem(proxy_id):
         yield Problem(stalled)
     if proxy_id in envoys.page_problems:
         yield Problem(envoys.page_problems[proxy_id])
     if row:
         yield from map(Problem, _unapplied(envoys, row).problems)
+
+
+def _relays_tcp(compiled: Compiled | None) -> bool:
+    listeners = (body for key, body in compiled.resources.items() if key[0] == LISTENERS) if compiled else ()
+    chains = (chain for listener in listeners for chain in listener.get("filter_chains", ()))
+    return any(one["name"].endswith(".tcp_proxy") for chain in chains for one in chain.get("filters", ()))
 
 
 def _of_missing_envoy(envoys: Envoys, proxy_id: str) -> Problem:

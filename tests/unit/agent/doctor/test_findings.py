@@ -223,6 +223,7 @@ def test_note_says_when_to_choose_the_other_token_secrets(value: str, advice: st
             {"api": api(envoy_versions=("", "1.36.4", "1.36.11", "1.40.0"))},
             "1.36.4 lacks the security fixes of 1.36.11",
         ),
+        ({"api": api(envoy_versions=("1.40.9", "1.41.0"))}, "Envoy 1.41.0 is newer than the versions"),
         ({"redirects": (Redirect("rostra_redirect_15001", True, False),)}, "redirect-traffic -restore"),
         ({"replaced_libraries": {"rostra-server": ["libc.so.6"]}}, "one server at a time"),
     ],
