@@ -74,10 +74,10 @@ class Mesh:
         (fleet.directory / "nginx.conf").write_text(NGINX.format(" ".join(servers)))
         started(fleet, ends, "nginx", "-p", str(fleet.directory), "-c", "nginx.conf", "-e", "stderr")
 
-    def reset(self, port_of_c3: int = GOOD) -> None:
+    def reset(self, port_of_c3: int = GOOD, **resolver: Any) -> None:
         self.fleet["s1"].put("/v1/config/apply", {"Delete": ["service-splitter/api"]})
         self.write("proxy-defaults", Name="global", Config={"protocol": "http"})
-        self.write("service-resolver", Subsets=SUBSETS)
+        self.write("service-resolver", Subsets=SUBSETS, **resolver)
         for host, port, version in zip(self.hosts, (GOOD, GOOD, port_of_c3), ("v1", "v1", "v2")):
             register(host, "api", port, version)
             register(host, "web", 0, Upstreams=[upstream(host, "api", UPSTREAM)])
@@ -337,7 +337,7 @@ def hang(mesh: Mesh) -> None:
         for method in ("GET", "POST"):
             for how in ("fail", "pass"):  # Envoy forgets its ejection
                 mesh.hosts[2].put(f"/v1/agent/check/{how}/api")
-                mesh.reset(HANGING)
+                mesh.reset(HANGING, RequestTimeout="15s")  # without one, the requests that it holds never end
             found = mesh.load(lambda sent: sent < 10_000, method=method)
             mesh.verdicts.most(
                 f"one of three hangs, 16 callers: {method} failed", failed(found) / 100, 0.1, "%", digits=2

@@ -5,18 +5,34 @@ from __future__ import annotations
 import http.client
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from threading import Event
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from rostra.mesh.entries import key_of
 from tests.support.mesh_entries import all_http, entry
 from tests.support.processes import Processes, eventually, free_port
-from tests.support.traffic import ONE_THREAD, App, ask, caller, counted, needs_envoy, reaches, serve, who, write
+from tests.support.traffic import (
+    ONE_THREAD,
+    App,
+    At,
+    ask,
+    caller,
+    counted,
+    example,
+    needs_envoy,
+    reaches,
+    serve,
+    who,
+    write,
+)
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, needs_envoy]
 GRPC = {"content_type": "application/grpc", "te": "trailers"}
@@ -78,7 +94,46 @@ def test_tls_listener_for_http_also_offers_http2(site: Any, offered: list[str]) 
         assert connection.selected_alpn_protocol() == offered[0]
 
 
-def test_event_streams_and_grpc_calls_outlast_the_default_timeout(site: Any) -> None:
+def is_cut(at: At, ticks: int = 8) -> bool:
+    """Return whether an event stream with ten ticks a second fails to arrive whole."""
+    try:
+        return ask(at, f"/events?{ticks}").status != 200
+    except http.client.IncompleteRead:
+        return True
+
+
+@pytest.mark.parametrize("start", ["api", "plain"])
+def test_slow_reader_gets_the_end_of_a_response_before_the_close(site: Any, start: str) -> None:
+    def download(megabytes: int) -> int:
+        with closing(http.client.HTTPConnection(*getattr(site, start), timeout=60)) as connection:
+            connection.request("GET", f"/megabytes?{megabytes}", headers={"Connection": "close"})
+            with connection.getresponse() as response:
+                time.sleep(2)  # the reader's pause, which is longer than Envoy's default delay of a close
+                return len(response.read()) >> 20
+
+    sizes = range(1, 9)  # one of them fills the kernel's buffers, and ends in Envoy's
+    with ThreadPoolExecutor(len(sizes)) as pool:
+        assert [*pool.map(download, sizes)] == [*sizes]
+
+
+def test_timeout_of_the_mesh_ends_a_stream_unless_its_service_disables_it(site: Any) -> None:
+    general, own = sorted(example("Defaults for a service or the whole mesh", {'"15s"': '"300ms"'}), key=key_of)
+    try:
+        write(site.agent, general | {"Config": {"protocol": "http"}})
+        for at in (site.api, site.plain):
+            eventually("the stream is cut", partial(is_cut, at))
+        assert "proxy-defaults/global sets" in site.agent.api.get("/v1/discovery-chain/api?explain").text
+        write(site.agent, own)
+        for at in (site.api, site.plain):
+            eventually("the stream is whole", lambda at=at: not is_cut(at))
+        assert "service-defaults/api sets" in site.agent.api.get("/v1/discovery-chain/api?explain").text
+    finally:
+        site.agent.api.done("/v1/config/apply", {"Write": [all_http()], "Delete": ["service-defaults/api"]})
+        for at in (site.api, site.plain):
+            eventually("the mesh has no timeout", lambda at=at: not is_cut(at))
+
+
+def test_grpc_call_outlasts_the_timeout_of_the_mesh(site: Any) -> None:
     grpc = pytest.importorskip("grpc")
     has_timed_out = Event()
 
@@ -87,32 +142,31 @@ def test_event_streams_and_grpc_calls_outlast_the_default_timeout(site: Any) -> 
         has_timed_out.wait(60)
         yield b"last"
 
-    def events(accept: str) -> http.client.HTTPResponse:
-        connection = http.client.HTTPConnection(*site.api, timeout=60)
-        connection.request("GET", "/events", headers={"Accept": accept, "Connection": "close"})
-        return connection.getresponse()
+    def has_timeout() -> bool:
+        return "1s" in site.agent.said("proxy", "routes", "web").split()
 
     handler = grpc.method_handlers_generic_handler("rpc", {"Watch": grpc.unary_stream_rpc_method_handler(watch)})
     server = grpc.server(ThreadPoolExecutor(16), [handler])
     port = server.add_insecure_port(f"{site.agent.host}:0")
     server.start()
     serve(site.agent, "rpc", SimpleNamespace(name="rpc", host=site.agent.host, port=port))
+    write(site.agent, all_http() | {"RouteDefaults": {"RequestTimeout": "1s"}})
     try:
+        eventually("the mesh has a timeout", has_timeout)
         with grpc.insecure_channel("{}:{}".format(*site.rpc), [("grpc.enable_http_proxy", 0)]) as channel:
             eventually(
                 "rpc responds", lambda: not ask(site.rpc, "/rpc/None", "POST", **GRPC).headers["x-rostra-reason"]
             )
             calls = [channel.unary_stream("/rpc/Watch")(b"", timeout=deadline) for deadline in (400, None)]
             assert [next(call) for call in calls] == [b"first"] * 2
-            with events("application/json, text/event-stream") as stream, events("*/*") as download:
-                with pytest.raises(http.client.IncompleteRead) as cut:
-                    download.read()
-                has_timed_out.set()
-                assert all(stream.readline() for _ in range(cut.value.partial.count(b"\n") + 10))
+            eventually("another stream is cut", partial(is_cut, site.api, ticks=30))
+            has_timed_out.set()
             assert [list(call) for call in calls] == [[b"last"]] * 2
     finally:
         has_timed_out.set()
         server.stop(0)
+        write(site.agent, all_http())
+        eventually("the mesh has no timeout", lambda: not has_timeout())
 
 
 def test_session_affinity_holds_across_a_split(site: Any) -> None:

@@ -212,7 +212,7 @@ def test_envoy_refuses_requests_instead_of_running_out_of_memory(processes, stac
         def add_stalled_download():
             with suppress(ConnectionError):
                 connection = held.enter_context(socket.create_connection(greedy, 60))
-                connection.sendall(b"GET /megabytes?50 HTTP/1.1\r\nHost: a\r\nAccept: text/event-stream\r\n\r\n")
+                connection.sendall(b"GET /megabytes?50 HTTP/1.1\r\nHost: a\r\n\r\n")
                 connection.recv(1)
             return 'envoy_memory_mb" ' in "".join(status(agent, "greedy")["Problems"])
 
