@@ -208,7 +208,8 @@ class Players:
             connection.close(resets=script.resets)
             return
         if script.ending == scripts.HALF_CLOSE:
-            connection.socket.shutdown(socket.SHUT_WR)
+            with suppress(OSError):  # a proxy may have refused the request and closed
+                connection.socket.shutdown(socket.SHUT_WR)
         headers = await _read_response_head(connection, exchange)
         enough = script.download_bytes // 4 if script.ending == scripts.LEAVES_DOWNLOAD else -1
         pause = script.pause("client reads")
