@@ -71,18 +71,22 @@ def refusing_chains(own: Own, lists: Json) -> list[Json]:
 
     The chain that serves all other clients does not depend on the lists, so Envoy keeps its connections.
     """
-    # Envoy stores a chain without source addresses under 0.0.0.0/0 and ::/0.
-    halves = [half for one in refused(lists) for half in (one.subnets() if one.prefixlen == 0 else [one])]
+    ranges = _refused_ranges(_hashable(lists))
     closing = shapes.tcp_proxy(own.stat(_REASON), _REASON, **flows.of_refused_clients(own))
-    match = protective(source_prefix_ranges=[*map(_range, halves)])
-    return [{"filter_chain_match": match, "filters": [closing]}] if halves else []
+    return [{"filter_chain_match": protective(source_prefix_ranges=ranges), "filters": [closing]}] if ranges else []
 
 
 def _hashable(lists: Json) -> _Lists:
     return tuple((name, tuple(texts)) for name, texts in sorted(lists.items()))
 
 
-@lru_cache(256)  # routes are compiled again whenever an endpoint changes
+@lru_cache(16)  # a gateway is compiled again whenever an endpoint changes
+def _refused_ranges(lists: _Lists) -> list[Json]:
+    """Return the refused addresses. Envoy stores the chain for all others under /0, so that network is halved."""
+    return [_range(half) for one in refused(dict(lists)) for half in (one.subnets() if one.prefixlen == 0 else [one])]
+
+
+@lru_cache(256)
 def _is_refused(lists: _Lists) -> Json:
     """Return the RBAC principal of the refused clients. Envoy tries ranges one by one, so it has the shorter list."""
     inside = admitted(dict(lists))

@@ -137,6 +137,10 @@ FETCH = """async ([url, options]) => {
     return {status: "blocked"};
   }
 }"""
+FIRST_PIECE = """async ([url, options]) => {
+  const response = await fetch(url, options);
+  return new TextDecoder().decode((await response.body.getReader().read()).value);
+}"""
 
 
 def test_chromium_calls_another_origin_with_credentials(edge: Edge) -> None:
@@ -159,6 +163,10 @@ def test_chromium_calls_another_origin_with_credentials(edge: Edge) -> None:
         assert (called["status"], called["app"]) == (200, "api")
         assert "session=secret" in called["text"]
         assert fetch("/text?content-type=text/plain", **bearer())["text"] == TEXT.decode()
+        edge.app.may_go_on.clear()
+        streamed = f"http://{host}:{edge.http[1]}/text?content-type=text/plain&streamed=1"
+        assert page.evaluate(FIRST_PIECE, [streamed, bearer()]) == TEXT[:15].decode()
+        edge.app.may_go_on.set()
         assert fetch("/orders")["status"] == 401
         assert fetch("/admin", **bearer())["status"] == 403
         assert fetch("/orders", body="x" * 3_000_000, **bearer())["status"] == 413
