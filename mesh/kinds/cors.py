@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 from ipaddress import IPv6Address
 
 from rostra.mesh.fields import Field, Json, Many, Number, Subfield, Table, Text
@@ -26,11 +25,12 @@ def serialized(origin: str) -> str:
         return ""
     scheme, host, digits = found.groups()
     port = int(digits or _DEFAULT_PORTS[scheme])
-    with suppress(ValueError):
+    try:
         host = f"[{IPv6Address(host[1:-1])}]" if host.startswith("[") else host
-        if 0 < port < 65536:
-            return f"{scheme}://{host}" + f":{port}" * (port != _DEFAULT_PORTS[scheme])
-    return ""
+    except ValueError:
+        return ""
+    suffix = "" if port == _DEFAULT_PORTS[scheme] else f":{port}"
+    return f"{scheme}://{host}{suffix}" if 0 < port < 65536 else ""
 
 
 def _origins(origins: tuple[str, ...]) -> Iterator[str]:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import gzip
 import http.client
+import json
 import socket
 import zlib
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
@@ -68,6 +70,19 @@ def status_of(connection: socket.socket, path: str = "/admin", method: str = "GE
 
 def denials(edge: Edge) -> str:
     return edge.agent.said("mesh", "edges", "-denied")
+
+
+def test_diff_that_ansible_runs_finds_no_change_and_refuses_an_empty_list(edge: Edge, tmp_path: Path) -> None:
+    def run(command: str, lists: Any) -> Any:
+        filters = {"client_networks": lists, "max_request_bytes": "1000", "cors": {"allow_origins": [PAGE]}}
+        rules = [rule(Filters=filters, ResponseFilters={"compress": True})]
+        (tmp_path / "a.json").write_text(json.dumps({"Kind": "http-route", "Name": "unbound", "Rules": rules}))
+        return edge.agent.rostra("config", command, str(tmp_path))
+
+    assert run("apply", LISTS).status == 0
+    assert run("diff", LISTS).status == 0
+    assert "Allow is empty" in run("diff", LISTS | {"Allow": None}).err
+    assert "ClientNetworks" in edge.agent.api.get("/v1/config/schema/http-route").text
 
 
 # -- CORS -------------------------------------------------------------------------------------------------------------

@@ -146,7 +146,14 @@ EXTERNAL_NAME = "terminating-gateway:Services.SNI"
 _TRANSPARENT = "mesh/test_transparent.py", "test_destination_is_reached_through_its_gateway_and_only_if_allowed"
 _EDGE = API_GATEWAYS | INGRESS_GATEWAYS, "traffic/test_gateway_edge.py"
 #: Fields that need another topology: the proxies that their test covers, its file, and its name.
+_FILTERS = (Proxy.API_HTTP | Proxy.API_TCP, "traffic/test_gateway_filters.py")
 ELSEWHERE = {
+    "http-route:Rules.Filters.ClientNetworks": (*_FILTERS, "test_forged_address_passes_no_network_list"),
+    "http-route:Rules.Filters.MaxRequestBytes": (*_FILTERS, "test_claim_of_an_upgrade_lifts_no_limit"),
+    "tcp-route:Filters.ClientNetworks": (
+        *_FILTERS,
+        "test_tcp_route_greets_only_listed_clients_and_keeps_their_connections",
+    ),
     "proxy-defaults:Config.envoy_gateway_https_redirects": (*_EDGE, "test_http_is_redirected_to_https"),
     "proxy-defaults:Config.envoy_gateway_proxy_protocol_sources": (*_EDGE, "test_unlisted_proxy_is_refused"),
     "proxy-defaults:Config.envoy_gateway_proxy_protocol_ports": (*_EDGE, "test_unlisted_proxy_is_refused"),
