@@ -34,6 +34,7 @@ SHORT_PAUSES_S = (1.5, 6, 16)
 LONG_PAUSES_S = (0.5, 1.5, 3, 6, 16, 35, 65)
 #: A series is long enough for Envoy's default to eject each of three instances.
 FAILURES_IN_A_ROW = 16
+FAILURES_AT_ONCE = 4
 USERS = [f"user-{number}" for number in range(8)]
 
 
@@ -60,7 +61,7 @@ def test_long_scripts_have_only_permitted_differences(seed):
 def check(random: Random, pauses_s: Sequence[float], sets: int) -> None:
     drawn = [[script for _ in range(sets) for script in draw_scripts(random, pauses_s)] for _ in FAILOVERS]
     # The limits admit exactly the exchanges that run at once, so a proxy that counts one twice refuses another.
-    services = draw_services(random, limit=len(drawn[0]) + 1)
+    services = draw_services(random, limit=len(drawn[0]) + FAILURES_AT_ONCE)
     scripts = dict(zip(services, drawn, strict=True))
     failures = {one: draw_failures(random) for one in services}
 
@@ -118,7 +119,10 @@ async def visit(players: Players, at: At, scripts: list[Script], failures: list[
         return [await players.play(Script(), at, user) for user in USERS]
 
     async def fail(script: Script) -> list[Exchange]:
-        return [await players.play(script, at, USERS[0]) for _ in range(FAILURES_IN_A_ROW)]
+        failed = []
+        while len(failed) < FAILURES_IN_A_ROW:
+            failed += await asyncio.gather(*(players.play(script, at, USERS[0]) for _ in range(FAILURES_AT_ONCE)))
+        return failed
 
     async def play_paced(number: int, script: Script) -> Exchange:
         await asyncio.sleep(number * 0.08)
