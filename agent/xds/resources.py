@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from rostra.agent.xds import bootstrap, defaults, tls
+from rostra.agent.xds import bootstrap, defaults, proxy_protocol, tls
 from rostra.agent.xds.filters import forwarded, older_connections, open_connections
 from rostra.agent.xds.filters.envoy_extensions import Extensions, extend
 from rostra.agent.xds.listeners import gateways, mesh_gateway, sidecar, terminating
@@ -67,6 +67,7 @@ class Compiler:
                     add(compiled, *given)
                     if add in _OUTBOUND:
                         forwarded.send_port(compiled)
+                        proxy_protocol.unclaim_routes(compiled)
                         repeats.limit(compiled)
                     if own.setting.connections_log:
                         open_connections.add_reports(compiled, extensions.items, traffic)
