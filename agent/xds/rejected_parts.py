@@ -144,6 +144,9 @@ class Repair:
         if suffices(previous, route) and not self._judge_route(previous):
             self.rejected.append(RejectedPart(name, reason, "its previous version stays in use"))
             return [previous]
+        stricter = self._with_valid_policies(route, "rules")  # `ClientNetworks` repeat the matches of other rules
+        if stricter != route and not self._judge_route(stricter):
+            return [stricter]
         match = route["match"]
         effect = "its requests get 503"
         if self._judge_match(match):
@@ -167,16 +170,14 @@ class Repair:
             wider |= some(**{field: accepted})
         return wider
 
-    def _with_valid_policies(self, settings: Json) -> Json:
-        """Return settings in which the RBAC policies have no condition that Envoy rejects."""
+    def _with_valid_policies(self, settings: Json, field: str = "shadow_rules") -> Json:
+        """Return settings in which the RBAC policies in `field` have no condition that Envoy rejects."""
         configs = dict(settings.get(_CONFIGS, {}))
         for filter_name, config in configs.items():
-            if rules := config.get("rbac", {}).get("shadow_rules"):
+            if rules := config.get("rbac", {}).get(field):
                 policies = rules.get("policies", {}).items()
                 repaired = dict(self._policy(name, one, is_intention=filter_name == FILTER) for name, one in policies)
-                configs[filter_name] = config | {
-                    "rbac": config["rbac"] | {"shadow_rules": rules | {"policies": repaired}}
-                }
+                configs[filter_name] = config | {"rbac": config["rbac"] | {field: rules | {"policies": repaired}}}
         return settings | some(**{_CONFIGS: configs})
 
     def _policy(self, name: str, policy: Json, is_intention: bool) -> tuple[str, Json]:

@@ -106,10 +106,9 @@ def _resembling(match: Json, by_path: bool) -> Iterator[Json]:
     if by_path:
         yield all_of([_path(regex(rbac.ANY_PATH)), *conditions])
     if reads_path(match):
-        paths = [_path_of(denied)]
-        if "PathRegex" in match:  # of its other encodings, only the beginning is known
-            paths.append(all_of([_path(regex(rbac.may_fit(match, is_deny=True))), _path(regex(_ENCODED))]))
-        conditions.append(any_of(paths))
+        conditions.append(_path(regex(rbac.may_fit(match, is_deny=True))))
+        if "PathRegex" in match:  # `may_fit` knows only its beginning
+            conditions.append(any_of([_path_of(denied), _path(regex(_ENCODED))]))
         is_exact.append(_path_of(match))
     if reads_path(match) or denied.get("Methods") != match.get("Methods"):
         yield all_of([*conditions, negated(all_of(is_exact))])

@@ -347,6 +347,8 @@ def _with_earlier_tokens(
                     demanding = _configured(route, demands["typed_per_filter_config"]) | {
                         "metadata": demands["metadata"]
                     }
+                    # If Envoy rejects the earlier rule's match, that rule refuses the requests.
+                    demanding[ORIGIN] = Origin(other.origin, has_default=True)
                     copies += equivalent_requests.narrowed_to(its_match, match, demanding)
         guarded += [(bound, match)] * bool(bound.tokens)
         yield bound, [*copies, *its]

@@ -236,6 +236,13 @@ def test_other_spelling_of_a_path_passes_no_network_list(restricted: Edge) -> No
         assert status_of(connect(restricted.http), path) == 200, path
 
 
+def test_list_of_an_expression_covers_its_other_spellings(edge: Edge) -> None:
+    matches = {"Path": {"Match": "regex", "Value": "/a/[0-9]+/edit"}}
+    edge.route(rule(), rule(Filters={"ClientNetworks": LISTS}, Matches=matches))
+    paths = ("/a/1/edit", "/A/1/EDIT", "/a/1/edit/", "//a/1/edit", "/a/1", "/b//c")
+    assert [status_of(connect(edge.http), path) for path in paths] == [403, 403, 403, 403, 200, 200]
+
+
 def test_list_of_one_method_covers_head_and_applies_to_open_connections(edge: Edge) -> None:
     edge.route(rule())
     with client(connect(edge.http)) as kept:

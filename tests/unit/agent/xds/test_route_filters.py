@@ -71,6 +71,20 @@ def test_rejected_restriction_closes_only_its_rule(filters, rejected):
     assert ("needs Envoy 1.40" in repair.rejected[0].reason) == (filters == SMALL)
 
 
+def test_rejected_expression_of_a_restricted_rule_closes_no_other_rule_of_its_service():
+    matches = {"Path": {"Match": "regex", "Value": "/admin/(poison|users)"}}
+    wanted = gateway(OFFICE, Matches=matches, Services={"Name": "api"})
+
+    def judge(part):
+        return "invalid" if "poison" in str(part) else ""
+
+    repair = Repair(ROUTES, wanted.resources[TABLE], {}, judge, wanted.origins[TABLE])
+    assert not judge(repair.body)
+    assert {one["direct_response"]["status"] for one in routes_for(repair.body, "/admin/")} == {503}
+    assert {"route" in one for one in routes_for(repair.body, "/")} == {True}
+    assert {one.name for one in repair.rejected} == {"http-route/shop Rules[0]"}
+
+
 @pytest.mark.parametrize("before", [None, {"ClientNetworks": {"Deny": "10.0.0.1"}}])
 def test_no_fallback_of_a_tcp_listener_serves_the_clients_that_a_new_list_refuses(before):
     previous = listener(gateway(None, before), 8081)
