@@ -18,7 +18,7 @@ import tests.sim.system.kernel.install  # noqa: F401 - it must precede every imp
 
 # isort: split
 from tests.sim.system import report
-from tests.sim.system.faults import WEIGHTED
+from tests.sim.system.faults import ENDANGER_LOCKS, WEIGHTED
 from tests.sim.system.plan import Plan, draw, every_route
 from tests.sim.system.shrink import RUNS_MAX, describe, shrink
 from tests.sim.system.workers import run_all
@@ -62,7 +62,7 @@ def parse_options() -> argparse.Namespace:
     if options.events and options.seed is None:
         parser.error("--events needs --seed")
     if options.events and options.events != [0]:
-        count = len(draw(options.seed, WEIGHTED).events)
+        count = len(draw(options.seed, WEIGHTED, ENDANGER_LOCKS).events)
         if not all(1 <= number <= count for number in options.events):
             parser.error(f"the events of seed {options.seed} have the numbers 1 to {count}")
     return options
@@ -75,7 +75,8 @@ def draw_plans(options: argparse.Namespace) -> dict[int, Plan]:
     seeds = options.list or range(first, first + (options.seeds or SEEDS))
     if options.seed is not None:
         seeds = [options.seed]
-    return {seed: replace(draw(seed, WEIGHTED).only(options.events), known=options.known) for seed in seeds}
+    plans = [draw(seed, WEIGHTED, ENDANGER_LOCKS) for seed in seeds]
+    return {plan.seed: replace(plan.only(options.events), known=options.known) for plan in plans}
 
 
 def explain(plan: Plan, record: Record, options: argparse.Namespace) -> str:

@@ -8,7 +8,7 @@ import random
 from contextlib import suppress
 from functools import partial
 
-from tests.sim.system.client import BROKEN, TIMED_OUT, Client
+from tests.sim.system.client import Client
 from tests.sim.system.hosts import Host
 from tests.sim.system.kernel.scheduler import kernel, sleep
 from tests.sim.system.world import PRIMARY, PROGRESS, SECONDARY, World
@@ -31,7 +31,6 @@ class Actions:
     def __init__(self, world: World) -> None:
         self._world = world
         self._generator = Generator(self._send)
-        self._restores = 0
         self._secondary_snapshots: set[bytes] = set()
         rng = world.rng("routes")
         self._routes = requests.draw_routes(rng, rng.choice((3, 10, 30)), lambda name: not name.startswith("GET "))
@@ -58,6 +57,20 @@ class Actions:
                     return
                 if has_one_object:
                     scene |= {name: [value] for name, value in request.values.items() if name not in VARYING}
+
+    def take_locks_from(self, host: Host, rng: random.Random) -> None:
+        """Destroy the sessions of a host's holders, as an operator does who finds that the host hangs."""
+        world = self._world
+        sleep(10 ** rng.uniform(-1.5, 0.7))
+        client = Client(rng.choice([other for other in world.hosts if other is not host]))
+        if rng.random() < 0.4:
+            world.note(f"the operator transfers the leadership of {client.host.site}")
+            client.put("/v1/operator/raft/transfer-leader", timeout_s=3)
+        for hold in [hold for hold in world.holds.values() if hold.host is host]:
+            world.note(f"the operator destroys the session of {host} for {hold.key}")
+            world.touched_at[hold.session] = kernel.now
+            client.put(f"/v1/session/destroy/{hold.session}?dc={hold.site}")
+            world.touched_at[hold.session] = kernel.now
 
     def try_every_route(self, rng: random.Random) -> None:
         """Send requests until each route has succeeded. The routes with lasting effects come last."""
@@ -109,7 +122,7 @@ class Actions:
         host = world.by_name[request.at]
         self._touch(request, host)
         if request.effect == "restores":
-            self._begin_restore()
+            world.begin_restore()
         elif request.effect == "leaves":  # it can take effect long after the client has given up
             host.agent.start_after_exit(world.rng(kernel.now).uniform(3, 20))
         response = Client(host).request(
@@ -122,7 +135,7 @@ class Actions:
         if request.route == "GET /v1/snapshot" and (host.site == SECONDARY or f"dc={SECONDARY}" in request.path):
             self._secondary_snapshots.add(response.body)
         if request.effect == "restores":
-            world.operator.start_thread(lambda: self._end_restore(response))
+            world.operator.start_thread(partial(world.end_restore, response))
         return response
 
     def _touch(self, request: Request, host: Host) -> None:
@@ -142,23 +155,6 @@ class Actions:
             world.reshaped_by = "the primary has got the secondary's snapshot"
         elif request.effect == "reshapes":
             world.reshaped_by = request.route
-
-    def _begin_restore(self) -> None:
-        self._restores += 1
-        self._world.epoch |= 1
-        self._world.restored_at = math.inf
-
-    def _end_restore(self, response: Response) -> None:
-        """End the epoch of a restore. One without a clear outcome may still apply, until the cluster has worked."""
-        world = self._world
-        if response.status in (BROKEN, TIMED_OUT, 500):
-            began = kernel.now
-            while kernel.now < began + 30 or any(host.troubled_at > kernel.now - 15 for host in world.servers()):
-                sleep(1)
-        self._restores -= 1
-        if not self._restores:
-            world.epoch += 1
-            world.restored_at = kernel.now
 
 
 def _routes_aimed_at(aim: str) -> list[str]:

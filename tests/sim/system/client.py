@@ -30,6 +30,10 @@ class Client:
         self._buffer = bytearray()
         self._deadline = 0.0
 
+    @property
+    def is_connected(self) -> bool:
+        return self._socket is not None
+
     def get(self, path: str, **options: object) -> Response:
         return self.request("GET", path, **options)
 

@@ -5,23 +5,28 @@ from __future__ import annotations
 import math
 import random
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from tests.sim.system.hosts import Host
 from tests.sim.system.kernel.disks import SYNC_S
 from tests.sim.system.kernel.network import network
 from tests.sim.system.kernel.scheduler import PASS_S, kernel, sleep
-from tests.sim.system.units import Unit
+from tests.sim.system.units import RESTART_S, Unit
 from tests.sim.system.world import World
 
 #: By name. `WEIGHTED` repeats the names of the faults that are enabled more often.
 FAULTS: dict[str, Callable[[Fault], None]] = {}
 WEIGHTED: list[str] = []
+#: The same for the faults that hide the loss of a lock from its holder, or that give a lock to an earlier holder.
+ENDANGER_LOCKS: list[str] = []
 #: An agent whose lease is older than this at a freeze is outside the promise of one lock holder.
 _LEASE_S = 10.0
 _FAULT_S_MAX = 80.0
+_START_S_MAX = 30.0
 
 
 @dataclass
@@ -33,7 +38,8 @@ class Fault:
 
     @property
     def unit(self) -> Unit:
-        return self.rng.choice(self.host.units)
+        is_agent = self.world.plan.is_about_locks and self.rng.random() < 0.6
+        return self.host.agent if is_agent else self.rng.choice(self.host.units)
 
     def announce(self, text: str) -> None:
         self.world.note(f"EVENT {self.number}: {text}")
@@ -49,15 +55,16 @@ class Fault:
         sleep(for_s)
 
 
-def fault(name: str, weight: int = 1) -> Callable[[Callable[[Fault], None]], None]:
+def fault(name: str, weight: int = 1, *, endangers_locks: bool = False) -> Callable[[Callable[[Fault], None]], None]:
     def register(inject: Callable[[Fault], None]) -> None:
         FAULTS[name] = inject
         WEIGHTED.extend([name] * weight)
+        ENDANGER_LOCKS.extend([name] * weight * endangers_locks)
 
     return register
 
 
-@fault("isolation", 3)
+@fault("isolation", 3, endangers_locks=True)
 def isolate(event: Fault) -> None:
     _cut(event, [other for other in event.world.hosts if other is not event.host])
 
@@ -149,7 +156,7 @@ def overload(event: Fault) -> None:
     event.host.pass_s = PASS_S
 
 
-@fault("freeze", 3)
+@fault("freeze", 3, endangers_locks=True)
 def freeze(event: Fault) -> None:
     unit = event.unit
     process = unit.process
@@ -169,11 +176,62 @@ def crash(event: Fault) -> None:
     unit.signal(signal.SIGKILL)
 
 
-@fault("restart", 2)
+@fault("restart", 2, endangers_locks=True)
 def restart(event: Fault) -> None:
     unit = event.unit
     event.announce(f"{unit} is restarted")
+    _restart(event, unit)
+
+
+@fault("slow start", 2, endangers_locks=True)
+def start_slowly(event: Fault) -> None:
+    """Restart or kill a unit whose next start is slow: either Python loads slowly, or the disk hangs."""
+    unit = event.unit
+    delay_s = event.rng.uniform(1, _START_S_MAX)
+    disk = event.host.disk
+    hangs = event.rng.random() < 0.3
+
+    def delay() -> None:
+        unit.obstacles.remove(delay)
+        if hangs:
+            disk.hangs += 1
+            kernel.after(delay_s, disk.end_hang)
+        else:
+            sleep(delay_s)
+
+    verb = _restart(event, unit, may_kill=True)
+    event.announce(f"{unit} is {verb}, and {'its disk hangs' if hangs else 'Python loads'} for {delay_s:.1f} s")
+    unit.obstacles.append(delay)
+    sleep(delay_s + 2 * RESTART_S)
+    if delay in unit.obstacles:
+        unit.obstacles.remove(delay)
+
+
+@fault("failed start", 2, endangers_locks=True)
+def fail_starts(event: Fault) -> None:
+    """Restart or kill a unit that cannot start for a time, because its package or its configuration is broken."""
+    unit = event.unit
+    file = event.host.config_dir / f"broken-{event.number}.json"
+    breaks_file = event.rng.random() < 0.5
+    fail = partial(sys.exit, 1)
+    verb = _restart(event, unit, may_kill=True)
+    with event.lasting(f"{unit} is {verb} with a broken {'configuration' if breaks_file else 'package'}"):
+        if breaks_file:
+            file.write_text("{")
+        else:
+            unit.obstacles.append(fail)
+    if breaks_file:
+        file.unlink()
+    else:
+        unit.obstacles.remove(fail)
+
+
+def _restart(event: Fault, unit: Unit, *, may_kill: bool = False) -> str:
+    if may_kill and event.rng.random() < 0.25:
+        unit.signal(signal.SIGKILL)
+        return "killed"
     unit.restart(signal.SIGUSR2 if unit is event.host.agent else signal.SIGTERM)
+    return "restarted"
 
 
 @fault("stop")

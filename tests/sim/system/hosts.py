@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import json
 import math
 import random
 import signal
+import threading
 import uuid
 from collections.abc import Callable
 from functools import partial
@@ -15,11 +17,12 @@ from typing import Any
 from rostra.agent import config
 from rostra.agent.main import main as agent_main
 from rostra.agent.run import main_server
+from rostra.cli.main import main as cli_main
 from tests.sim.system.kernel import sockets
 from tests.sim.system.kernel.disks import WRITEBACK_S, Disk
 from tests.sim.system.kernel.network import network
 from tests.sim.system.kernel.scheduler import Machine, Process, kernel
-from tests.sim.system.units import Unit
+from tests.sim.system.units import Unit, spawn
 from tests.support.generated.settings import nested
 
 _BOOT_ID = "proc/sys/kernel/random/boot_id"
@@ -36,9 +39,16 @@ _SYSTEM_FILES = {
 
 class Host(Machine):
     def __init__(
-        self, name: str, address: str, site: str, directory: Path, report: Callable[[Unit, str], None]
+        self,
+        name: str,
+        address: str,
+        site: str,
+        directory: Path,
+        report: Callable[[Unit, str], None],
+        trace: Callable[[str], None],
     ) -> None:
         super().__init__(name, address, site)
+        self._trace = trace
         network.machines[address] = self
         self.is_server = name.startswith("s")
         self.disk = Disk(directory / name)
@@ -62,6 +72,8 @@ class Host(Machine):
         #: The last time at which it could exchange packets with another host, in either direction.
         self.reachable_at = 0.0
         self.frozen_while_troubled_at = -math.inf
+        #: When it has last lost its data directory.
+        self.replaced_at = -math.inf
         self._written_back_at = 0.0
         #: For each power loss: the times between which unsynced writes may have been lost.
         self._lost_periods: list[tuple[float, float]] = []
@@ -87,6 +99,8 @@ class Host(Machine):
         return True
 
     def boot(self) -> None:
+        if self.is_on and self.processes:
+            return
         self.is_on = True
         self.booted_at = kernel.now - kernel.rng.uniform(5, 20)
         (self.disk.root / _BOOT_ID).write_text(f"{uuid.uuid4()}\n")
@@ -94,11 +108,44 @@ class Host(Machine):
         applications.cleanups.append(partial(sockets.close_all, applications))
         for application in self.applications:
             applications.start_thread(application)
-        if self.is_server:
+        self.start_units()
+
+    def start_units(self) -> None:
+        if not self.is_server:
+            self.agent.start()
+        elif not self.server.is_masked:
             self.server.start()
             self._start_agent_after_server(self.booted_at)
-        else:
-            self.agent.start()
+
+    def mask(self) -> None:
+        for unit in self.units:
+            unit.is_masked = True
+
+    def unmask(self) -> None:
+        for unit in self.units:
+            unit.is_masked = False
+        self.start_units()
+
+    def run(self, *arguments: str) -> tuple[int, str]:
+        """Run `rostra` with these arguments. Return its exit status and its output."""
+        if not self.is_on:
+            return 255, "the host is off"
+        process = spawn(self, arguments[0], partial(cli_main, list(arguments)))
+        process.output = io.StringIO()
+        has_ended = threading.Event()
+        statuses = []
+        process.on_exit = lambda status: (statuses.append(status), has_ended.set())
+        has_ended.wait()
+        output = process.output.getvalue()
+        self._trace(f"rostra {' '.join(arguments[:2])} at {self} exits with status {statuses[0]}: {output[:1500]}")
+        return statuses[0], output
+
+    def replace(self, rng: random.Random) -> None:
+        """Switch the host off, and empty its data directory."""
+        if self.is_on:
+            self.lose_power(rng)
+        self.disk.empty()
+        self.replaced_at = kernel.now
 
     def lose_power(self, rng: random.Random) -> None:
         self.is_on = False

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import io
 import json
 import math
 import threading
 from collections.abc import Callable, Iterator
 
-from rostra.cli.main import main as cli_main
 from tests.sim.system.client import Client
 from tests.sim.system.hosts import Host
 from tests.sim.system.kernel.scheduler import kernel, sleep
-from tests.sim.system.units import spawn
 from tests.sim.system.workloads.locks import Lock
 from tests.sim.system.workloads.registers import Registers
 from tests.sim.system.workloads.services import Service
@@ -49,7 +46,7 @@ class Recovery:
             # A new leader must first observe the servers.
             due = [one for one, since in sick_since.items() if max(since, world.elected_at) < kernel.now - NOTICED_S]
             examiners = [host for host in world.servers() if world.is_healthy_server(host) and host.agent.is_working]
-            if not due or not examiners or world.reshaped_by:
+            if not due or not examiners or world.reshaped_by or world.lacks_servers:
                 continue
             sick_since[due[0]] = math.inf
             world.count("progress", "diagnoses")
@@ -89,18 +86,12 @@ class Recovery:
 def doctor(host: Host) -> list[str]:
     """Run `rostra doctor` on a host, and return its faults. There are none if it says Healthy."""
     arguments = ["doctor", *host.arguments, "-format=json", "-ignore=port-closed"]  # it reads /proc/net/tcp
-    process = spawn(host, "doctor", lambda: cli_main(arguments))
-    process.output = io.StringIO()
-    has_ended = threading.Event()
-    statuses = []
-    process.on_exit = lambda status: (statuses.append(status), has_ended.set())
-    has_ended.wait()
-    if statuses == [0]:
+    status, output = host.run(*arguments)
+    if status == 0:
         return []
-    output = process.output.getvalue()
     findings = json.loads(output)["Findings"] if output.startswith("{") else []
     faults = [f"{one['Name']}: {one['Found']}" for one in findings if one["Status"] == "fault" or one["Skipped"]]
-    return faults or [f"exit status {statuses[0]}: {output}"]
+    return faults or [f"exit status {status}: {output}"]
 
 
 def _run_at(host: Host, work: Callable[[], bool]) -> bool:

@@ -38,6 +38,7 @@ def totals(records: Sequence[Record], *, is_long: bool) -> str:
     rows = {
         "failed seeds": ", ".join(map(str, sorted({record.seed for record in records if record.violation}))) or "none",
         "faults": counted("fault"),
+        "lock clients": counted("lock client"),
         "progress": counted("progress"),
         "excused": counted("excused"),
         "routes without a successful generated request": missing(requests.routes(), section("route")),

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from rostra.runtime.observability import log
 from rostra.server.raft.log import Limits, RaftLog
+from tests.sim.system import disasters
 from tests.sim.system import plan as plans
 from tests.sim.system.actions import Actions
 from tests.sim.system.client import Client
@@ -25,7 +26,8 @@ from tests.sim.system.plan import Event, Plan
 from tests.sim.system.recovery import Recovery
 from tests.sim.system.workloads import changes
 from tests.sim.system.workloads.access import probe_defaults
-from tests.sim.system.workloads.locks import TTL_S, Lock
+from tests.sim.system.workloads.lock_clients import TTL_S, Contender, draw_style
+from tests.sim.system.workloads.locks import Lock
 from tests.sim.system.workloads.registers import Registers, write_large_values
 from tests.sim.system.workloads.services import Service, flap, look_up_services
 from tests.sim.system.workloads.sessions import abandon_sessions
@@ -66,6 +68,10 @@ class Run:
         self._focuses: dict[int, Host] = {}
         self._has_started = threading.Event()
         self._has_large_values = False
+        self._has_impatient_operator = False
+        # A safeguard that one client triggers can protect the host's other clients, so many seeds have only one style.
+        rng = world.rng("lock clients")
+        self._styles = [draw_style(rng) for _ in range(rng.choice((1, 1, 1, 2, 3, 8)))]
         self._events_in_progress = 0
 
     def operate(self) -> None:
@@ -79,6 +85,9 @@ class Run:
             host.boot()
         if problem := self._recovery.wait(2 * RECOVERED_S, asks_doctor=False):
             world.violate(PROGRESS, f"the cluster does not work before any event: {problem}")
+        if disasters.NEED_BACKUPS & {event.kind for event in timed}:
+            for site in sorted({host.site for host in world.hosts}):
+                disasters.keep_backups(world, site)
         world.note(STARTED)
         self._has_started.set()
         world.calm_at = kernel.now + world.plan.duration_s + LAST_FAULTS_S
@@ -126,11 +135,12 @@ class Run:
         rng = world.rng("contenders")
         self._contend(self._lock, rng.sample(world.primary, 3))
         for prefix in ("job", "cron"):  # a lost lock stays closed for a time, and the next incident needs a holder
-            self._contend(Lock(world, prefix, PRIMARY, has_ttl=prefix == "job"), rng.sample(world.primary, 2))
+            self._contend(Lock(world, prefix, PRIMARY), rng.sample(world.primary, 2))
 
     def _contend(self, lock: Lock, hosts: list[Host]) -> None:
         for host in hosts:
-            host.applications.append(partial(lock.contend, host, self._world.rng(lock.key, host)))
+            rng = self._world.rng(lock.key, host)
+            host.applications.append(Contender(self._world, lock, host, rng.choice(self._styles), rng).run)
 
     def _prepare(self, event: Event) -> bool:
         """Apply an event that lasts from the start. Return False if it is not of such a kind."""
@@ -153,10 +163,13 @@ class Run:
                     host.applications.append(partial(self._after_start, reader))
             description = f"{clients} clients at each of {some_hosts} poll {', '.join(routes)}"
         elif event.kind == "semaphore":
-            self._contend(Lock(world, "slots", PRIMARY, limit=2), world.primary)
+            self._contend(Lock(world, "slots", rng.choice(world.hosts).site, limit=2), world.primary)
         elif event.kind == "lock at the other site":
             if world.plan.has_secondary:
-                self._contend(Lock(world, "remote", SECONDARY), [rng.choice(world.primary), world.hosts[-1]])
+                site = rng.choice((PRIMARY, SECONDARY, SECONDARY))
+                self._contend(Lock(world, "remote", site), [*rng.sample(world.primary, 2), world.hosts[-1]])
+        elif event.kind == plans.IMPATIENT_OPERATOR:
+            self._has_impatient_operator = True
         elif event.kind == "large values":
             self._has_large_values = True
         elif event.kind == "small Raft log":  # so that snapshots are taken and sent
@@ -197,6 +210,8 @@ class Run:
             host = rng.choice((*[focus] * 5, *[world.server_of(focus)] * 3, leader, None))
             host = host or rng.choice(world.hosts)
             self._start_writes(host, rng)
+            if self._has_impatient_operator and rng.random() < 0.6:
+                world.operator.start_thread(partial(self._actions.take_locks_from, host, random.Random(rng.random())))
             world.count("fault", event.kind)
             FAULTS[event.kind](Fault(world, event.number, host, rng))
         self._events_in_progress -= 1

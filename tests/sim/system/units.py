@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import re
 import shutil
 import signal
 from collections.abc import Callable
+from pathlib import Path
 
 from tests.sim.system.kernel import module_state, sockets
 from tests.sim.system.kernel.event_loop import send_signal
@@ -14,8 +16,9 @@ from tests.sim.system.kernel.scheduler import Machine, Process, kernel, sleep
 
 RESTART_S = 2.0
 STOP_TIMEOUT_S = 30.0
+_AGENT_UNIT = Path(__file__).parents[3] / "deploy/ansible/roles/rostra/templates/rostra.service.j2"
 #: The agent's `ExecStopPost=` closes stored sockets if no agent is ready after this time.
-STORE_LIMIT_S = 20.0
+STORE_LIMIT_S = float(re.search(r"timeout ([\d.]+) sh", _AGENT_UNIT.read_text())[1])
 #: The time that Python takes to import the product.
 IMPORT_S = (0.2, 0.8)
 EXIT_DAMAGED = 78
@@ -66,6 +69,10 @@ class Unit:
         self.name = name
         self.process: Process | None = None
         self.is_ready = False
+        #: A masked unit does not start.
+        self.is_masked = False
+        #: The faults of its starts. Each is called before the program runs, and may wait or raise SystemExit.
+        self.obstacles: list[Callable[[], None]] = []
         self._main = main
         self._report = report
         self._restarts_always = restarts_always
@@ -82,9 +89,9 @@ class Unit:
         return self.is_ready and not self.process.freezes
 
     def start(self) -> None:
-        if self.process is not None or not self.machine.is_on:
+        if self.process is not None or not self.machine.is_on or self.is_masked:
             return
-        self.process = spawn(self.machine, self.name, self._main, self._stored)
+        self.process = spawn(self.machine, self.name, self._run, self._stored)
         self.process.on_exit = self._on_exit
         self.process.on_notify = self._on_notify
         self._watchdog_s = float(WATCHDOG_S)
@@ -106,6 +113,11 @@ class Unit:
             kernel.after(STOP_TIMEOUT_S, process.end, -signal.SIGKILL)
             self.signal(number)
 
+    def _run(self) -> int:
+        for obstacle in list(self.obstacles):
+            obstacle()
+        return self._main()
+
     def _on_exit(self, status: int) -> None:
         restart_s = self._restart_s
         self.process = None
@@ -113,7 +125,7 @@ class Unit:
         self._restart_s = None
         if restart_s is None and status != EXIT_DAMAGED and (status or self._restarts_always):
             restart_s = RESTART_S
-        if restart_s is None or restart_s > RESTART_S or not self.machine.is_on:
+        if restart_s is None or restart_s > RESTART_S or not self.machine.is_on or self.is_masked:
             self._empty_store()
         self._report(self, f"exits with status {status}")
         if self.machine.is_on and restart_s is not None:

@@ -14,14 +14,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.sim.system.client import BROKEN, TIMED_OUT
 from tests.sim.system.hosts import Host
 from tests.sim.system.kernel import sockets
 from tests.sim.system.kernel.disks import SYNC_S
 from tests.sim.system.kernel.network import network
-from tests.sim.system.kernel.scheduler import Machine, Process, kernel
+from tests.sim.system.kernel.scheduler import Machine, Process, kernel, sleep
 from tests.sim.system.plan import Plan
 from tests.sim.system.units import Unit
-from tests.support.generated.requests import MANAGEMENT_TOKEN
+from tests.support.generated.requests import MANAGEMENT_TOKEN, Response
 
 PRIMARY = "dc1"
 SECONDARY = "dc2"
@@ -85,7 +86,7 @@ class World:
         names = [(f"s{n}", PRIMARY) for n in range(1, plan.servers + 1)] + [("c1", PRIMARY), ("c2", PRIMARY)]
         names += [("s9", SECONDARY)] if plan.has_secondary else []
         self.hosts = [
-            Host(name, f"10.0.0.{number}", site, directory, self._report_unit)
+            Host(name, f"10.0.0.{number}", site, directory, self._report_unit, self.trace)
             for number, (name, site) in enumerate(names, 1)
         ]
         self.by_name = {host.name: host for host in self.hosts}
@@ -101,6 +102,12 @@ class World:
         #: It is odd while a restore may be in progress. Only what happened within one even epoch can be judged.
         self.epoch = 0
         self.restored_at = -math.inf
+        self._restores = 0
+        #: By site: the operator's snapshots, each with its time.
+        self.backups: dict[str, list[tuple[float, bytes]]] = {PRIMARY: [], SECONDARY: []}
+        #: Whether a recovery or a rebuild is in progress, and whether it has begun to remove servers.
+        self.is_repairing = False
+        self.lacks_servers = False
         #: Why nothing that needs a working cluster is judged from now on, or "".
         self.reshaped_by = ""
         #: By key: the latest hold of each lock.
@@ -126,6 +133,27 @@ class World:
     def rng(self, *names: object) -> random.Random:
         """Return a random source of its own, so that removing an event changes no other choice."""
         return random.Random(f"{self.plan.seed} {names}")
+
+    # -- older states
+
+    def recovery_key(self, site: str) -> Path:
+        return Path(self._directory, f"{site}.key")
+
+    def begin_restore(self) -> None:
+        self._restores += 1
+        self.epoch |= 1
+        self.restored_at = math.inf
+
+    def end_restore(self, response: Response | None) -> None:
+        """End the epoch of a restore. One without a clear outcome may still apply, until the cluster has worked."""
+        if response is not None and response.status in (BROKEN, TIMED_OUT, 500):
+            began = kernel.now
+            while kernel.now < began + 30 or any(host.troubled_at > kernel.now - 15 for host in self.servers()):
+                sleep(1)
+        self._restores -= 1
+        if not self._restores:
+            self.epoch += 1
+            self.restored_at = kernel.now
 
     # -- the record
 
@@ -204,7 +232,7 @@ class World:
         return host.server.is_working and has_good_disk and _is_sound(host) and host.name not in self.removed_servers
 
     def _is_well(self, host: Host) -> bool:
-        if not host.agent.is_working or not _is_sound(host) or kernel.now < host.excused_until:
+        if not host.agent.is_working or not _is_sound(host) or kernel.now < host.excused_until or self.lacks_servers:
             return False
         return self._reaches_majority(host, host.site) and (host.site == PRIMARY or self._reaches_all_primary(host))
 

@@ -12,6 +12,7 @@ import fcntl
 import io
 import os
 import random
+import shutil
 import sqlite3
 import stat
 from collections.abc import Callable
@@ -90,6 +91,12 @@ class Disk:
             if rng.random() < 0.5:
                 self._lose_entries(directory)
         self.write_back()
+
+    def empty(self) -> None:
+        """Empty the data directory durably. No process may be using it."""
+        shutil.rmtree(self.data)
+        self.data.mkdir(0o700)
+        self._synced_entries.clear()
 
     def _files(self, directory: str) -> dict[str, int]:
         entries = sorted(os.scandir(directory), key=lambda entry: entry.name)

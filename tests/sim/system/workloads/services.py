@@ -45,6 +45,8 @@ class Service:
 
     def keep(self, rng: random.Random) -> None:
         client = Client(self.host)
+        if self._passed_at <= self.host.replaced_at:
+            self._passes_until = -math.inf
         if self._ttl_s and self.host.may_have_lost(self._passed_at):
             self._passes_until = -math.inf  # as in Consul, the status of a TTL check is not synced
         while True:
