@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from tests.sim.system.client import Client
-from tests.sim.system.faults import Fault, fault, isolate
+from tests.sim.system.faults import FAULTS, Fault, fault
 from tests.sim.system.hosts import Host
 from tests.sim.system.kernel.scheduler import kernel, sleep
 from tests.sim.system.world import PRIMARY, SECONDARY, World
@@ -66,7 +66,9 @@ def recover(event: Fault) -> None:
     lost = [server for server in servers if server is not survivor]
     with _repair(world):
         if event.rng.random() < 0.7:
-            world.operator.start_thread(partial(isolate, Fault(world, event.number, survivor, world.rng(kernel.now))))
+            world.operator.start_thread(
+                partial(FAULTS["isolation"], Fault(world, event.number, survivor, world.rng(kernel.now)))
+            )
             sleep(event.rng.uniform(1, 12))
         event.announce(f"{lost} are destroyed, and the cluster is recovered from {survivor}")
         _take_down(event, servers, lost)

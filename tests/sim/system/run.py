@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import random
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -46,6 +47,7 @@ def run(plan: Plan, directory: Path, trace: Callable[[str], None] | None) -> Rec
     began_cpu_s = time.process_time()
     entropy.seed(plan.seed)
     kernel.rng.seed(f"kernel {plan.seed}")
+    tempfile.tempdir = str(directory)
     world = World(plan, directory, trace)
     _capture_output(world)
     world.operator.start_thread(Run(world).operate)

@@ -149,7 +149,8 @@ def _pwrite(fd: int, data: bytes, offset: int) -> int:
 
 
 def _utime(path: Any, times: Any = None, **options: Any) -> None:
-    _real_utime(path, times or (kernel.wall_s, kernel.wall_s), **options)
+    is_now = times is None and "ns" not in options
+    _real_utime(path, (kernel.wall_s, kernel.wall_s) if is_now else times, **options)
 
 
 def _with_private_files(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -122,7 +122,7 @@ def _close_generator_later(generator: Any) -> None:
 
 
 def install() -> None:
-    asyncio.SelectorEventLoop = Loop
+    asyncio.SelectorEventLoop = asyncio.events.new_event_loop = Loop
     sys.modules["uvloop"] = types.ModuleType("uvloop")
     sys.modules["uvloop"].Loop = Loop
     signal.signal = _set_handler
