@@ -64,7 +64,7 @@ def fault(name: str, weight: int = 1, *, endangers_locks: bool = False) -> Calla
     return register
 
 
-@fault("isolation", 3, endangers_locks=True)
+@fault("isolation", 3)
 def isolate(event: Fault) -> None:
     _cut(event, [other for other in event.world.hosts if other is not event.host])
 
@@ -176,7 +176,7 @@ def crash(event: Fault) -> None:
     unit.signal(signal.SIGKILL)
 
 
-@fault("restart", 2, endangers_locks=True)
+@fault("restart", 2)
 def restart(event: Fault) -> None:
     unit = event.unit
     event.announce(f"{unit} is restarted")

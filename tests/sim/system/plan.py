@@ -20,6 +20,8 @@ EVERY_ROUTE = "every route"
 OPTIONAL = ("semaphore", "large values", "busy writer", "lock at the other site", "small Raft log", "flaps")
 #: An operator who destroys the sessions of a host that a fault has struck.
 IMPATIENT_OPERATOR = "impatient operator"
+#: A lock for which both clients contend. They outlive the loss of the servers.
+FURTHER_LOCK = "further lock"
 _FOR_LOCKS = ("semaphore", "lock at the other site", IMPATIENT_OPERATOR)
 
 
@@ -57,8 +59,9 @@ def draw(seed: int, faults: Sequence[str], faults_for_locks: Sequence[str]) -> P
     duration_s = rng.choice((60, 120, 120))
     is_about_locks = rng.random() < 0.5
     if is_about_locks:
-        enabled = rng.sample(faults_for_locks, rng.randint(1, 3)) + rng.sample(faults, rng.randint(0, 1))
+        enabled = rng.sample(faults_for_locks, rng.randint(2, 3)) + rng.sample(faults, rng.choice((0, 0, 1)))
         kinds = [SETTING] * rng.choice((0, 0, 4, 30)) + [name for name in _FOR_LOCKS if rng.random() < 0.7]
+        kinds += [FURTHER_LOCK] * 4
     else:
         enabled = rng.sample(faults, rng.randint(1, 4))
         kinds = [SETTING] * rng.choice((0, 4, 12, 30)) + [READER] * rng.choice((0, 2, 5, 8))
@@ -66,9 +69,11 @@ def draw(seed: int, faults: Sequence[str], faults_for_locks: Sequence[str]) -> P
     events = [Event(kind, rng.getrandbits(32)) for kind in kinds]
     timed = []
     action_share = rng.choice((0.0, 0.0, 0.2) if is_about_locks else (0.0, 0.3, 0.3, 0.5))
-    for incident in range(duration_s // rng.choice((12, 24))):
-        at_s = rng.uniform(0, duration_s - 15)
-        for _ in range(rng.randint(1, 3 if is_about_locks else 5)):
+    incidents = duration_s // rng.choice((20, 30) if is_about_locks else (12, 24))
+    for incident in range(incidents):
+        # A lost lock needs time to get its next holder, so the incidents of a seed about locks are spread out.
+        at_s = (duration_s - 15) * ((incident + rng.random()) / incidents if is_about_locks else rng.random())
+        for _ in range(rng.choice((1, 1, 2, 3)) if is_about_locks else rng.randint(1, 5)):
             kind = ACTION if rng.random() < action_share else rng.choice(enabled)
             timed.append(Event(kind, rng.getrandbits(32), at_s, incident + 1))
             at_s = min(at_s + 25 ** rng.uniform(-0.5, 1), duration_s)

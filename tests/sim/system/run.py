@@ -170,6 +170,9 @@ class Run:
             if world.plan.has_secondary:
                 site = rng.choice((PRIMARY, SECONDARY, SECONDARY))
                 self._contend(Lock(world, "remote", site), [*rng.sample(world.primary, 2), world.hosts[-1]])
+        elif event.kind == plans.FURTHER_LOCK:
+            clients = [host for host in world.primary if not host.is_server]
+            self._contend(Lock(world, f"lock-{event.number}", PRIMARY), clients)
         elif event.kind == plans.IMPATIENT_OPERATOR:
             self._has_impatient_operator = True
         elif event.kind == "large values":

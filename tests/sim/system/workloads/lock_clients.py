@@ -56,7 +56,7 @@ def draw_style(rng: random.Random) -> Style:
         return Style()
     has_ttl = rng.random() < 0.45
     return Style(
-        route=rng.choice(("key", "key", "key", "prefix", "prefix", "session", "node")),
+        route=rng.choice((*["key"] * 6, *["prefix"] * 4, "session", "node")),
         is_consistent=rng.random() < 0.3,
         wait=rng.choice(("", "", "1s", "5s", "15s", "1m")),
         retries=rng.choice((0, 3, 3)),
