@@ -106,6 +106,10 @@ def rebuild(event: Fault) -> None:
         _take_down(event, servers, servers)
         _repeat(world, "recover rebuild", write_server)
         _bring_up(world, first, [server for server in servers if server is not first])
+        # The rebuild may have created an agent token, which the restore of an earlier snapshot would delete.
+        _repeat(
+            world, "set-agent-token", partial(_succeeds, first, "acl", "set-agent-token", "agent", MANAGEMENT_TOKEN)
+        )
 
 
 def _save(world: World, server: Host) -> bool:
