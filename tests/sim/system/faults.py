@@ -23,8 +23,6 @@ FAULTS: dict[str, Callable[[Fault], None]] = {}
 WEIGHTED: list[str] = []
 #: The same for the faults that hide the loss of a lock from its holder, or that give a lock to an earlier holder.
 ENDANGER_LOCKS: list[str] = []
-#: An agent whose lease is older than this at a freeze is outside the promise of one lock holder.
-_LEASE_S = 10.0
 _FAULT_S_MAX = 80.0
 _START_S_MAX = 30.0
 
@@ -162,8 +160,6 @@ def freeze(event: Fault) -> None:
     process = unit.process
     if process is None:
         return
-    if unit is event.host.agent and event.host.troubled_at > kernel.now - _LEASE_S:
-        event.host.frozen_while_troubled_at = kernel.now
     with event.lasting(f"{unit} is frozen"):
         process.freeze()
     process.thaw()

@@ -71,7 +71,6 @@ class Host(Machine):
         self.excused_until = 0.0
         #: The last time at which it could exchange packets with another host, in either direction.
         self.reachable_at = 0.0
-        self.frozen_while_troubled_at = -math.inf
         #: When it has last lost its data directory.
         self.replaced_at = -math.inf
         self._written_back_at = 0.0

@@ -17,8 +17,8 @@ from tests.sim.system.kernel.scheduler import Machine, Process, kernel, sleep
 RESTART_S = 2.0
 STOP_TIMEOUT_S = 30.0
 _AGENT_UNIT = Path(__file__).parents[3] / "deploy/ansible/roles/rostra/templates/rostra.service.j2"
-#: The agent's `ExecStopPost=` closes stored sockets if no agent is ready after this time.
-STORE_LIMIT_S = float(re.search(r"timeout ([\d.]+) sh", _AGENT_UNIT.read_text())[1])
+#: The agent's `ExecStopPost=` closes stored sockets if no agent has been ready for this time.
+STORE_LIMIT_S = int(re.search(r"left_us=\$\(\((\d+)", _AGENT_UNIT.read_text())[1]) / 1e6
 #: The time that Python takes to import the product.
 IMPORT_S = (0.2, 0.8)
 EXIT_DAMAGED = 78
@@ -80,6 +80,8 @@ class Unit:
         self._stored: dict[str, sockets.Endpoint] = {}
         self._watchdog_s = float(WATCHDOG_S)
         self._watchdog_at = math.inf
+        #: When it has left systemd's state "active", or None while it is in that state.
+        self._inactive_since: float | None = 0.0
 
     def __repr__(self) -> str:
         return f"{self.machine}/{self.name}"
@@ -110,6 +112,7 @@ class Unit:
         """Stop the unit with this signal, and start it again after the pause."""
         if (process := self.process) is not None:
             self._restart_s = pause_s
+            self._deactivate()
             kernel.after(STOP_TIMEOUT_S, process.end, -signal.SIGKILL)
             self.signal(number)
 
@@ -123,6 +126,7 @@ class Unit:
         self.process = None
         self.is_ready = False
         self._restart_s = None
+        self._deactivate()
         if restart_s is None and status != EXIT_DAMAGED and (status or self._restarts_always):
             restart_s = RESTART_S
         if restart_s is None or restart_s > RESTART_S or not self.machine.is_on or self.is_masked:
@@ -130,12 +134,21 @@ class Unit:
         self._report(self, f"exits with status {status}")
         if self.machine.is_on and restart_s is not None:
             kernel.after(restart_s, self.start)
-            kernel.after(STORE_LIMIT_S, self._limit_store, dict(self._stored))
+            left_s = max(0.0, self._inactive_since + STORE_LIMIT_S - kernel.now)
+            kernel.after(left_s, self._limit_store, self._inactive_since)
+
+    def _deactivate(self) -> None:
+        if self._inactive_since is None:
+            self._inactive_since = kernel.now
 
     def _on_notify(self, message: str, passed: list[sockets.Endpoint]) -> None:
         fields = dict(line.split("=", 1) for line in message.splitlines())
-        if "READY" in fields or "STOPPING" in fields:
-            self.is_ready = "READY" in fields
+        if "READY" in fields:
+            self.is_ready = True
+            self._inactive_since = None
+        if "STOPPING" in fields:
+            self.is_ready = False
+            self._deactivate()
         if "WATCHDOG_USEC" in fields:
             self._watchdog_s = int(fields["WATCHDOG_USEC"]) / 1e6
         if fields.keys() & {"READY", "WATCHDOG", "WATCHDOG_USEC"}:
@@ -155,8 +168,8 @@ class Unit:
         else:
             kernel.after(min(2.0, self._watchdog_at - kernel.now), self._check_watchdog, process)
 
-    def _limit_store(self, stored: dict[str, sockets.Endpoint]) -> None:
-        if stored.items() & self._stored.items():
+    def _limit_store(self, inactive_since: float) -> None:
+        if self._stored and self._inactive_since == inactive_since:
             self._empty_store()
             if self.process is not None:
                 self.process.end(-signal.SIGKILL)

@@ -107,20 +107,14 @@ class Lock:
         world = self._world
         if program.reason is None:
             program.reason = self._recorded_reason(program, successor)
-        has_lost_node = "serfHealth" in program.reason
-        is_node_failure = has_lost_node and "deregistered" not in program.reason
         was_key_touched = world.touched_at.get(self.key_of(program.session), -math.inf) > program.began - AFTERMATH_S
         was_restored = world.restored_at > program.began
-        if self.limit > 1 and (not is_node_failure or was_key_touched or was_restored):
-            return "a semaphore's slot was lost without a node failure"
         is_given_up = "released" in program.reason or "deleted" in program.reason
         if was_key_touched and (is_given_up or not program.reason):
             return "another client released or deleted the lock"
         if not program.watches_key and (was_key_touched or was_restored) and self._has_session(program):
             return "the holder watches only its session, which still exists"
-        if program.host.frozen_while_troubled_at > kernel.now - AFTERMATH_S:
-            return "the holder's agent froze while it was cut off"
-        if program.host.site != self.site and has_lost_node:
+        if program.host.site != self.site and "serfHealth" in program.reason:
             return "the session's node is not the holder's"
         return ""
 
