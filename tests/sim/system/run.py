@@ -40,6 +40,8 @@ from tests.torture.promises import RECOVERED_S, Promise
 DRIFT_MAX = 0.001
 #: How long the last faults may go on after the last event has begun.
 LAST_FAULTS_S = 30.0
+#: The settings for which `doctor` reports a fault if the servers differ.
+_SAME_ON_ALL_SERVERS = {"default_intention_policy"}
 
 
 def run(plan: Plan, directory: Path, trace: Callable[[str], None] | None) -> Record:
@@ -152,6 +154,8 @@ class Run:
         description = event.kind
         if event.kind == plans.SETTING:
             key, value = settings.draw(rng)
+            if key in _SAME_ON_ALL_SERVERS:
+                some_hosts = [host for host in world.hosts if host.is_server or host in some_hosts]
             hosts = [host for host in some_hosts if host.add_setting(key, value)]
             description = f"{key} = {value!r} at {hosts}"
             world.count("setting" if hosts else "refused setting", key)
