@@ -61,7 +61,7 @@ class Actions:
     def take_locks_from(self, host: Host, rng: random.Random) -> None:
         """Destroy the sessions of a host's holders, as an operator does who finds that the host hangs."""
         world = self._world
-        sleep(10 ** rng.uniform(-1.5, 0.7))
+        sleep(rng.uniform(0, 3))
         client = Client(rng.choice([other for other in world.hosts if other is not host]))
         if rng.random() < 0.4:
             world.note(f"the operator transfers the leadership of {client.host.site}")

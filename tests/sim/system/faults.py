@@ -160,9 +160,14 @@ def freeze(event: Fault) -> None:
     process = unit.process
     if process is None:
         return
-    with event.lasting(f"{unit} is frozen"):
-        process.freeze()
-    process.thaw()
+    if unit.is_active and event.rng.random() < 0.5:
+        with event.lasting(f"{unit} gets SIGSTOP"):
+            process.stop()
+        process.resume()
+    else:
+        with event.lasting(f"{unit} is frozen"):
+            process.freeze()
+        process.thaw()
 
 
 @fault("crash", 2)

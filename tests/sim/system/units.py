@@ -90,6 +90,11 @@ class Unit:
     def is_working(self) -> bool:
         return self.is_ready and not self.process.freezes
 
+    @property
+    def is_active(self) -> bool:
+        """Return whether it is ready, and no stop has begun."""
+        return self._inactive_since is None
+
     def start(self) -> None:
         if self.process is not None or not self.machine.is_on or self.is_masked:
             return
@@ -115,6 +120,7 @@ class Unit:
             self._deactivate()
             kernel.after(STOP_TIMEOUT_S, process.end, -signal.SIGKILL)
             self.signal(number)
+            process.resume()
 
     def _run(self) -> int:
         for obstacle in list(self.obstacles):

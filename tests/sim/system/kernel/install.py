@@ -9,9 +9,11 @@ from __future__ import annotations
 import concurrent.futures.thread  # noqa: F401
 import datetime
 import errno
+import faulthandler
 import gc
 import importlib
 import logging  # noqa: F401
+import math
 import os
 import resource
 import signal
@@ -69,6 +71,14 @@ def _replace_processes() -> None:
     def refuse(*_: object, **__: object) -> None:
         sockets.fail(errno.ENOEXEC)
 
+    def exit_later(timeout_s: float = math.inf, *_: object, **__: object) -> None:
+        process = kernel.process
+        delay_s = timeout_s / process.machine.clock_rate
+        process.exits_at = kernel.now + delay_s
+        if delay_s < math.inf:
+            kernel.after(delay_s, process.exit_if_due)
+
+    faulthandler.dump_traceback_later = faulthandler.cancel_dump_traceback_later = exit_later
     subprocess.Popen.__init__ = os.execve = os.posix_spawnp = os.kill = os.killpg = refuse
     subprocess.Popen.__del__ = lambda _: None
     os.getpid = lambda: kernel.process.pid

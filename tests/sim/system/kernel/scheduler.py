@@ -58,6 +58,10 @@ class Process:
         self.pid = next(kernel.pids)
         self.is_alive = True
         self.freezes = 0
+        #: Whether one of the freezes is a SIGSTOP, which also stops the threads that are written in C.
+        self.is_stopped = False
+        #: When the thread of `faulthandler` ends the process.
+        self.exits_at = math.inf
         self.threads: list[Thread] = []
         self.signal_handlers: dict[int, Any] = {}
         self.wakeup_fd = -1
@@ -97,6 +101,22 @@ class Process:
 
     def freeze(self) -> None:
         self.freezes += 1
+
+    def stop(self) -> None:
+        if not self.is_stopped:
+            self.is_stopped = True
+            self.freeze()
+
+    def resume(self) -> None:
+        """Deliver SIGCONT."""
+        if self.is_stopped:
+            self.is_stopped = False
+            self.thaw()
+            self.exit_if_due()
+
+    def exit_if_due(self) -> None:
+        if kernel.now >= self.exits_at and not self.is_stopped:
+            self.end(1)
 
     def thaw(self) -> None:
         self.freezes -= 1
