@@ -173,7 +173,7 @@ def _bring_up(world: World, first: Host, others: list[Host]) -> None:
         for server in others:
             if server.name not in peers:
                 Client(first).request("POST", f"/v1/operator/raft/peer?name={server.name}", timeout_s=5)
-        return sum(peers.values()) >= min(3, 1 + len(others))
+        return len(peers) > len(others) and sum(peers.values()) >= min(3, len(peers))
 
     _repeat(world, "the admission of the other servers", admit)
     world.removed_servers.clear()
