@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from rostra.agent.xds.program import VERSIONS, find_envoy
+from rostra.agent.xds.shapes import some
 from rostra.runtime.network.listeners import tcp_listeners
 from tests.support import gateway_sites
 from tests.support.mesh_entries import entry
@@ -153,20 +154,29 @@ class TcpPaths(ExitStack):
     def open(self, path: str, applications: Sequence[Any], *, resolver: Any = None, **upstream: Any) -> Way:
         """Register a service with applications at these addresses, and a caller. `upstream` adds to its upstream."""
         caller, *between, destination = path.split()
-        service = f"service-{next(self._numbers)}"
-        site = self._peer(between[0]) if between else self.home
+        service = self.new_name("service")
+        site = self.peer(between[0]) if between else self.home
         self.add_instances(site, service, destination, applications)
         if destination == "terminating":
-            write(site, entry("terminating-gateway", f"to-{service}", Services=[{"Name": service}]))
-            self._register(site, Name=f"to-{service}", Kind="terminating-gateway", Port=free_port(site.host))
+            self.add_terminating_gateway(site, service)
         if between:
-            upstream |= {"DestinationPeer": site.name, "MeshGateway": {"Mode": _MODES[between[0]]}}
+            upstream |= {"DestinationPeer": site.name, "MeshGateway": {"Mode": MODES[between[0]]}}
         if resolver is not None:
             write(site, entry("service-resolver", service, **resolver))
-        name = f"caller-{next(self._numbers)}"
-        return Way(self._add_caller(name, caller, service, upstream), service, site, name)
+        name = self.new_name("caller")
+        return Way(self.add_caller(name, caller, service, upstream), service, site, name)
 
-    def add_instances(self, site: Agent, service: str, hop: str, applications: Sequence[Any], weight: int = 1) -> None:
+    def new_name(self, prefix: str) -> str:
+        return f"{prefix}-{next(self._numbers)}"
+
+    def add_terminating_gateway(self, site: Agent, *services: str) -> None:
+        name = f"to-{services[0]}"
+        write(site, entry("terminating-gateway", name, Services=[{"Name": one} for one in services]))
+        self._register(site, Name=name, Kind="terminating-gateway", Port=free_port(site.host))
+
+    def add_instances(
+        self, site: Agent, service: str, hop: str, applications: Sequence[Any], weight: int = 1, version: str = "v1"
+    ) -> None:
         """Register an instance for each address. The hop "native" has no sidecar, so its callers dial that address."""
         sidecars = []
         for address in applications:
@@ -182,7 +192,7 @@ class TcpPaths(ExitStack):
                 sidecar = {"Address": site.host, "Port": free_port(site.host), "Proxy": proxy, **health}
                 fields["Connect"] = {"SidecarService": sidecar}
                 sidecars.append((site.host, sidecar["Port"]))
-            self._register(site, ID=name, Name=service, **fields)
+            self._register(site, ID=name, Name=service, Meta={"version": version}, **fields)
             self._instances[address] = site, name
         for at in sidecars:  # a caller would otherwise avoid them for a while
             eventually("the sidecar listens", partial(_listens, *at), 30, 0.05)
@@ -206,7 +216,8 @@ class TcpPaths(ExitStack):
         eventually(f"{name} is ready", agent.is_registered, 20)
         return agent
 
-    def _peer(self, hop: str) -> Agent:
+    def peer(self, hop: str) -> Agent:
+        """Return the site behind this kind of mesh gateway."""
         if hop not in self._peers:
             site = self._peers[hop] = self._agent(hop)
             if hop == "envoy-gateway":
@@ -226,18 +237,23 @@ class TcpPaths(ExitStack):
             write(site, entry("exported-services", "default", Services=exports), intentions)
         return self._peers[hop]
 
-    def _add_caller(self, name: str, hop: str, service: str, upstream: dict[str, Any]) -> Any:
+    def add_caller(self, name: str, hop: str, service: str, upstream: dict[str, Any], limit: int = 0) -> Any:
+        """Register a sidecar or gateway, and return where it listens. `limit` is its `MaxConnections`."""
         home = self.home
+        target = {"Name": service}
+        limits = {"MaxConnections": limit} if limit else {}
         address: Any = home.host, free_port(home.host)
         listener = {"Port": address[1], "Protocol": "tcp"}
         if hop == "ingress":
-            write(home, entry("ingress-gateway", name, Listeners=[listener | {"Services": [{"Name": service}]}]))
+            write(home, entry("ingress-gateway", name, Listeners=[listener | {"Services": [target | limits]}]))
             self._register(home, Name=name, Kind="ingress-gateway")
         elif hop == "api":
-            route = entry("tcp-route", name, Parents=[{"Name": name}], Services=[{"Name": service}])
+            route = entry("tcp-route", name, Parents=[{"Name": name}], Services=[target | some(Limits=limits)])
             write(home, entry("api-gateway", name, Listeners=[listener | {"Name": "only"}]), route)
             self._register(home, Name=name, Kind="api-gateway")
         else:
+            if limit:
+                write(home, entry("service-defaults", name, UpstreamConfig={"Defaults": {"Limits": limits}}))
             bind = {"LocalBindAddress": address[0], "LocalBindPort": address[1]}
             if hop.endswith("-unix"):
                 address = str(self._sockets / f"{name}.sock")
@@ -263,4 +279,4 @@ def _listens(host: str, port: int) -> bool:
 _REGISTER = "/v1/agent/service/register"
 #: The hops between two sites, with their mesh gateway modes. `gateways` has built-in gateways at both sites.
 #: `fallback` has them at the destination's site only, where callers use them if they cannot connect directly.
-_MODES = {"site": "none", "gateways": "local", "envoy-gateway": "remote", "fallback": ""}
+MODES = {"site": "none", "gateways": "local", "envoy-gateway": "remote", "fallback": ""}
