@@ -29,6 +29,8 @@ _LINKS_PER_TURN: Final = 256
 #: The limits that the built-in proxy can reach, as `mesh/proxy_limits.py` spells them in a flow's rule.
 MAX_CONNECTIONS: Final = "limit MaxConnections"
 MAX_INBOUND: Final = "limit MaxInboundConnections"
+#: A caller that is refused before it has shown its certificate, as `mesh/flows.py` spells it.
+_BEFORE_HANDSHAKE: Final = Edge("(unknown)", "allowed")
 OPEN_FILES: Final = "limit open files"
 FLAG: Final = "limit -max-connections"
 
@@ -74,7 +76,7 @@ class Flows:
         if self.is_on and link.has_relayed:
             self._moved(link)
         elif reason == "over_limit":
-            self.refused(MAX_INBOUND, link.policy.edge)
+            self.refused(MAX_INBOUND, link.policy.edge if link.policy.edge.peer else _BEFORE_HANDSHAKE)
         elif link.policy.edge.peer:  # an unidentified peer has no flow
             self.failed(link.policy.edge, link.policy.tries)
 

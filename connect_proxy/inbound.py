@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -25,8 +26,18 @@ _DECISIONS_KEPT_MAX: Final = 4096
 #: The lowest precedence of an intention whose destination is the service itself rather than '*'.
 _EXACT_DESTINATION: Final = 7
 _UNIDENTIFIED: Final = Edge()
+#: The longest that a handshake waits for the outcome of others at `MaxInboundConnections`.
+TURN_WAIT_S: Final = 1.0
 #: A caller's service, and the trust domain of its site. The trust domain is "" for this site.
 Source = tuple[str, str]
+
+
+class Turn(Enum):
+    """What becomes of the response to a handshake."""
+
+    RESPOND = "respond"
+    WAIT = "wait"
+    REFUSE = "refuse"
 
 
 class Decision(NamedTuple):
@@ -169,6 +180,8 @@ class InboundConnections:
     by_source: dict[Source, dict[InboundPolicy, None]] = field(default_factory=dict)
     rules: Inbound = field(init=False)
     admitted: int = 0  # excludes unidentified peers, which could otherwise exhaust the limit
+    #: The unidentified peers that have got the response to their handshake, and so cannot try another instance.
+    answered: set[InboundPolicy] = field(default_factory=set)
     _denied_since: dict[Source, float] = field(default_factory=dict)
 
     def denied(self, now_s: float) -> list[tuple[Source, Decision, float]]:
@@ -197,9 +210,26 @@ class InboundPolicy:
         self.edge = _UNIDENTIFIED
         guests.unidentified[self] = None
 
+    def turn(self, waited_s: float) -> Turn:
+        """Decide about the response to the peer's handshake, which has been ready for `waited_s`.
+
+        Once it has the response, a caller tries no other instance. So the response waits while the handshakes in
+        progress may fill the limit. It does not wait for long, because anybody can begin a handshake and stall it.
+        """
+        guests = self._guests
+        if self in guests.answered:
+            return Turn.RESPOND
+        if not guests.rules.has_room(guests.admitted):
+            return Turn.REFUSE
+        if waited_s < TURN_WAIT_S and not guests.rules.has_room(guests.admitted + len(guests.answered)):
+            return Turn.WAIT
+        guests.answered.add(self)
+        return Turn.RESPOND
+
     def admit(self, certificate: PeerCertificate) -> Refusal | None:
         guests = self._guests
         guests.unidentified.pop(self, None)
+        guests.answered.discard(self)
         source = guests.rules.source(certificate.uri)
         if isinstance(source, Refusal):
             guests.refused(certificate, source.reason, None)
@@ -233,6 +263,7 @@ class InboundPolicy:
 
     def closed(self) -> None:
         self._guests.unidentified.pop(self, None)
+        self._guests.answered.discard(self)
         others = self._guests.by_source.get(self._source)
         if others is not None and self in others:
             del others[self]

@@ -94,6 +94,8 @@ class Owner(Protocol):
 
     def application_is_down(self, port_name: str) -> bool: ...
 
+    def has_response(self, link: Link) -> None: ...
+
     def handshake_done(self, is_resumed: bool) -> None: ...
 
     def handshake_failed(self, link: Link, error: TlsError) -> None: ...
@@ -494,6 +496,17 @@ class Link:
             self._step_queued = True
             self._proxy.loop.later_slow(self._handshake_step)
 
+    def continue_handshake(self) -> None:
+        """Send what the handshake has produced so far."""
+        if self._tls is not None:
+            self._send_secure(self._tls.output())
+            self._step_soon()
+
+    def refuse(self, reason: str) -> None:
+        """Close an inbound connection without a handshake response, so that the caller tries another instance."""
+        self._drop_secure()
+        self.close(reason)
+
     def _handshake_step(self) -> None:
         self._step_queued = False
         if not self._is_handshaking or self._secure is None or self._tls is None:
@@ -528,11 +541,11 @@ class Link:
         if not is_done:
             is_responding = not self.policy.dials_first and self._tls.has_output
             if is_responding and self._proxy.application_is_down(self._contexts.port_name(self._tls)):
-                self._drop_secure()  # without our response, the caller can still try another instance
-                self.close("refused")
-                return
-            self._send_secure(self._tls.output())
-            self._step_soon()
+                self.refuse("refused")
+            elif is_responding:
+                self._proxy.has_response(self)
+            else:
+                self.continue_handshake()
             return
         self._is_handshaking = False
         self._proxy.loop.relieve(self)

@@ -26,7 +26,7 @@ from queue import SimpleQueue
 from typing import Any, Final
 
 from rostra.connect_proxy import application_probe, unix
-from rostra.connect_proxy.flows import FLAG, MAX_CONNECTIONS, OPEN_FILES, Flows
+from rostra.connect_proxy.flows import FLAG, MAX_CONNECTIONS, MAX_INBOUND, OPEN_FILES, Flows
 from rostra.connect_proxy.gateway import liveness
 from rostra.connect_proxy.host_names import HostNames
 from rostra.connect_proxy.hot_restart import (
@@ -38,7 +38,7 @@ from rostra.connect_proxy.hot_restart import (
     share,
     take_all,
 )
-from rostra.connect_proxy.inbound import Decision, Inbound, InboundConnections, InboundPolicy
+from rostra.connect_proxy.inbound import Decision, Inbound, InboundConnections, InboundPolicy, Turn
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import LEVEL, Loop
 from rostra.connect_proxy.outbound import WAITING_SHARE, Outbound, OutboundPolicy
@@ -57,6 +57,7 @@ from rostra.wire.values.address import unmapped
 ACCEPTS_PER_TURN: Final = 16
 #: Maximum unfinished handshakes on the public port. Beyond it, the oldest is evicted.
 HANDSHAKES_MAX: Final = 1024
+_TURN_POLL_S: Final = 0.01
 #: While this many handshake steps wait for the CPU, the public port accepts nothing. A burst from Envoy, which does not
 #: pace its handshakes, then waits in the kernel's queue instead of evicting its own first connections.
 WAITING_STEPS_MAX: Final = 128
@@ -244,6 +245,9 @@ class Proxy(ListenerOwner):
         self._limits = limits
         self._connections_max = limits.connections_max or connections_allowed()
         self._guests = InboundConnections(self._inbound_refused, self._local_failed)
+        #: The inbound links whose handshakes wait for their turn, oldest first, with the time since which they wait.
+        self._responses: dict[Link, float] = {}
+        self._polls_responses = False
         self._outbounds: dict[tuple[str, str, Address], Outbound] = {}
         self._listeners: dict[tuple[str, Address], Listener] = {}
         self._succeeded = succeeded
@@ -603,6 +607,35 @@ class Proxy(ListenerOwner):
         self._local_failed("refused" if addresses else "no_address")
         return True
 
+    def has_response(self, link: Link) -> None:
+        """Send the response to an inbound handshake, or refuse the connection, as soon as its policy has decided."""
+        if link not in self._responses and self._waits_for_turn(link, 0.0):
+            self._responses[link] = self.loop.now
+            if not self._polls_responses:
+                self._polls_responses = True
+                self.loop.call_later(_TURN_POLL_S, self._poll_responses)
+
+    def _poll_responses(self) -> None:
+        for link, since_s in list(self._responses.items()):
+            if self._waits_for_turn(link, self.loop.now - since_s):
+                break
+            self._responses.pop(link, None)
+        self._polls_responses = bool(self._responses)
+        if self._responses:
+            self.loop.call_later(_TURN_POLL_S, self._poll_responses)
+
+    def _waits_for_turn(self, link: Link, waited_s: float) -> bool:
+        """Respond to the handshake or refuse it. Return True if it is too early for either."""
+        turn = link.policy.turn(waited_s) if isinstance(link.policy, InboundPolicy) else Turn.RESPOND
+        if turn is Turn.RESPOND:
+            link.continue_handshake()
+        elif turn is Turn.REFUSE:
+            self._public.over_limit += 1
+            self.counters.over_limit += 1
+            self.log.limited("warn", "connection refused: limit reached", MAX_INBOUND, setting="MaxInboundConnections")
+            link.refuse("over_limit")
+        return turn is Turn.WAIT
+
     def handshake_done(self, is_resumed: bool) -> None:
         self.counters.handshakes += 1
         self.counters.handshakes_resumed += is_resumed
@@ -664,6 +697,7 @@ class Proxy(ListenerOwner):
             self.log.limited("warn", "no endpoint was reached in time", name, upstream=name, waited=waited)
         self.flows.ended(link, reason)
         self.links.pop(link.policy, None)
+        self._responses.pop(link, None)
         self._process.grown_bytes -= link.grown_bytes
         counters = self.counters
         counters.closed[reason] += 1
