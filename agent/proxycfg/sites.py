@@ -44,6 +44,8 @@ from rostra.wire.values.shell import shell_words
 NEAREST_MAX = 16
 #: The key, in each target of a peer's chain, of the service that the chain belongs to. Its export covers all targets.
 EXPORTED_AS = "ExportedAs"
+#: A key of each target of a resolver node that has `Failover`.
+IN_FAILOVER = "InFailover"
 
 
 class _Site(NamedTuple):
@@ -77,7 +79,7 @@ class Sites:
         """Return the chain with "SiteRoutes" in each resolver node that can lead to another site, and its problems."""
         self._problems = []
         blocked_before = len(self.blocked)
-        chain = self._redirected(chain)
+        chain = _with_failover_marks(self._redirected(chain))
         routed = {
             name: node | {"SiteRoutes": routes}
             for name, node in chain["Nodes"].items()
@@ -299,6 +301,12 @@ class Sites:
 
 def _targets(chain: Json, resolver: Json) -> list[Json]:
     return [chain["Targets"][one] for one in (resolver["Target"], *resolver.get("Failover", {}).get("Targets", ()))]
+
+
+def _with_failover_marks(chain: Json) -> Json:
+    resolvers = (node["Resolver"] for node in chain["Nodes"].values() if "Failover" in node.get("Resolver", ()))
+    marked = {one["ID"]: one | {IN_FAILOVER: True} for resolver in resolvers for one in _targets(chain, resolver)}
+    return chain | {"Targets": chain["Targets"] | marked} if marked else chain
 
 
 def _closed(target: Json, site: str, here: Options) -> Route:

@@ -22,7 +22,7 @@ from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.proxy_kinds import EXEMPT, EXTENSIONS
 from rostra.agent.proxycfg.gateway_endpoints import gateway_of
-from rostra.agent.proxycfg.sites import EXPORTED_AS, Sites
+from rostra.agent.proxycfg.sites import EXPORTED_AS, IN_FAILOVER, Sites
 from rostra.agent.proxycfg.subsets import Subset
 from rostra.agent.proxycfg.switchover import watch_switchover
 from rostra.agent.proxycfg.watch_set import WatchSet
@@ -55,7 +55,7 @@ from rostra.mesh.kinds.routing import CLOSE_STALE, HASHING
 from rostra.mesh.merge import has_listener, merged
 from rostra.mesh.proxy_config import UPSTREAM, relays_tcp, usable
 from rostra.runtime.observability import log as _log
-from rostra.server.state.discovery.health import ConnectInstances
+from rostra.server.state.discovery.health import ConnectInstances, ServiceInstances
 from rostra.server.state.discovery.prepared_query import QueriesToRun, QueryRow
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import ConfigEntryRow, read_row
@@ -352,12 +352,16 @@ def instances_of(
     """Return the query for the instances of a chain's target, and the subset that filters its rows.
 
     If the service has no instance in the mesh, return the query for its terminating gateways instead. Their rows are
-    not filtered, because a gateway applies the service's subsets itself.
+    not filtered, because a gateway applies the service's subsets itself. For failover, gateways do not count if the
+    catalog has instances of the service, and none in the target serves. Without any instance they do, because the
+    service may have a `Destination`, or the token may not read its nodes.
     """
     own = ConnectInstances(target["Service"])
     outside = GatewayInstances(target["Service"])
     if "Query" not in target and "Port" not in target and watched.is_empty(own) and watched.rows_if_any(outside):
-        return outside, Subset(only_passing="OnlyPassing" in target["Subset"], rule=rule)
+        behind = ServiceInstances(target["Service"])
+        if IN_FAILOVER not in target or watched.is_empty(behind) or watched.each(behind, _subset_of(target, rule)):
+            return outside, Subset(only_passing="OnlyPassing" in target["Subset"], rule=rule)
     return own, _subset_of(target, rule)
 
 
