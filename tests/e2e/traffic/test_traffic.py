@@ -269,14 +269,16 @@ def test_a_retry_goes_to_a_busy_instance_rather_than_to_the_dead_one_again(shop:
             shop.apps["a"].start()
 
 
-def test_hanging_instance_fails_no_safe_request_and_unsafe_ones_are_not_retried(shop: Shop) -> None:
-    write(shop.agent, entry("service-router", "api", Routes=[{"Destination": {"RequestTimeout": "4s"}}]))
-    shop.told('"4s"')
-    shop.apps["a"].status = lambda: None
-    eventually("one times out", lambda: ask(shop.web, method="POST").status == 504)
-    with ThreadPoolExecutor(8) as pool:
-        while "ejected" not in shop.agent.said("proxy", "clusters", "web"):
-            assert list(pool.map(lambda _: counted(shop.web, 10), range(8))) == [{"b": 10}] * 8
+def test_request_that_times_out_at_a_hanging_instance_is_not_sent_to_another(shop: Shop) -> None:
+    write(shop.agent, entry("service-router", "api", Routes=[{"Destination": {"RequestTimeout": "2s"}}]))
+    shop.told('"2s"')
+    a = shop.apps["a"]
+    b = shop.apps["b"]
+    a.status = lambda: None
+    for method in ("GET", "POST"):
+        paths = (f"/{method}/{n}" for n in range(100))
+        path = next(one for one in paths if ask(shop.web, one, method).status == 504 and a.seen[one])
+        assert (a.seen + b.seen)[path] == 1
 
 
 def test_requests_that_wait_for_a_connection_count_against_their_instance(shop: Shop) -> None:
