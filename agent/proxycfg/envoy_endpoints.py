@@ -14,9 +14,10 @@ from rostra.agent.proxycfg.subsets import Subset
 from rostra.agent.proxycfg.switchover import watch_switchover
 from rostra.agent.proxycfg.upstreams import endpoints_of, instances_of, routes_of, switchover_in
 from rostra.agent.proxycfg.watch_set import WatchSet
-from rostra.agent.xds.traffic import DirectEndpoint, Inbound, Priorities, Route, Switchover
+from rostra.agent.xds.traffic import DirectEndpoint, GatewayEndpoint, Inbound, Priorities, Route, Switchover
 from rostra.connect_proxy.snapshot import ENDPOINTS_MAX, Endpoint
 from rostra.mesh.fields import Json
+from rostra.mesh.gateways import TERMINATING
 from rostra.mesh.kinds.routing import CLOSE_STALE
 from rostra.mesh.proxy_config import config_of, relays_tcp
 from rostra.server.state.discovery.health import ServiceInstances
@@ -125,6 +126,8 @@ class Located(Struct, frozen=True):
         is_native = not service[_KIND]
         if found and (is_native or relays_tcp(config_of(service[_PROXY]))):
             return DirectEndpoint(found.address, found.port, found.weight)
+        if found and service[_KIND] == TERMINATING:
+            return GatewayEndpoint(found.address, found.port, found.weight)
         return found
 
 

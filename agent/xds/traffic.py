@@ -32,6 +32,10 @@ class DirectEndpoint(Endpoint, frozen=True):
     """An instance without an HTTP proxy. Its application decides when an idle connection closes."""
 
 
+class GatewayEndpoint(Endpoint, frozen=True):
+    """A terminating gateway. It serves several services and subsets at one address, selected by the server name."""
+
+
 class Route(NamedTuple):
     """One way to reach one target of a chain that can lead to other sites. See `agent/proxycfg/sites.py`."""
 

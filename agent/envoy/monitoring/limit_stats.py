@@ -36,7 +36,9 @@ POLL_S = 2.0
 _BATCH = 64
 _MEMORY_PERCENT = "overload.envoy.resource_monitors.fixed_heap.pressure"
 _HAS_OVERRIDES = "runtime.admin_overrides_active"
-_INBOUND = "connection_limit.inbound_connection_limit.limited_connections"
+_LIMITED = "limited_connections"
+_INBOUND = f"connection_limit.inbound_connection_limit.{_LIMITED}"
+_UPSTREAM = re.compile(r"upstream\.(.+)\.default\.default\.")
 _OPEN = "downstream_cx_active"
 _RESETS = "http2.rx_reset"
 _PREMATURE_RESETS = "downstream_rq_too_many_premature_resets"
@@ -45,8 +47,8 @@ _PROTOCOL_ERRORS = "downstream_cx_protocol_error"
 _RESET_BURST = 1000
 _RESET_RATE = 33
 _STATS = (
-    rf"(_overflow|_overload_reject|{_PREMATURE_RESETS}|{_PROTOCOL_ERRORS})$|^listener\..*{_OPEN}$"
-    rf"|^({_MEMORY_PERCENT}|{_HAS_OVERRIDES}|{_INBOUND}|{_RESETS})$"
+    rf"(_overflow|_overload_reject|{_PREMATURE_RESETS}|{_PROTOCOL_ERRORS}|{_LIMITED})$|^listener\..*{_OPEN}$"
+    rf"|^({_MEMORY_PERCENT}|{_HAS_OVERRIDES}|{_RESETS})$"
 )
 _OF_LISTENER = {
     "downstream_cx_overflow": proxy_limits.SHARE,
@@ -144,6 +146,9 @@ def _reached(compiled: Compiled, risen: Counter[str], stats: Counter[str]) -> It
         # All sidecars of an Envoy share this counter.
         if risen[_INBOUND] and any(2 * stats[f"{prefix}.{_OPEN}"] >= most for most in _inbound_limits(body)):
             yield proxy_limits.INBOUND, ""
+        for name in (one["stat_prefix"] for one in _filter_configs(body) if "max_connections" in one):
+            if (upstream := _UPSTREAM.match(name)) and risen[f"connection_limit.{name}.{_LIMITED}"]:
+                yield proxy_limits.CONNECTIONS, upstream[1]
     for (kind, _), body in compiled.resources.items():
         if kind == CLUSTERS and "alt_stat_name" in body:
             for counter, limit in _OF_CLUSTER.items():
@@ -167,7 +172,8 @@ def _has_limited_cancellations(compiled: Compiled, risen: Counter[str], has_many
 
 
 def _inbound_limits(listener: Json) -> list[int]:
-    return [config["max_connections"] for config in _filter_configs(listener) if "max_connections" in config]
+    is_inbound = listener.get("traffic_direction") == "INBOUND"
+    return [one["max_connections"] for one in _filter_configs(listener) if is_inbound and "max_connections" in one]
 
 
 def _filter_configs(listener: Json) -> Iterator[Json]:

@@ -1,6 +1,8 @@
 """Compile an Envoy cluster for each resolver node of a discovery chain.
 
-This covers endpoints, load balancing, connection limits, outlier detection and failover.
+This covers endpoints, load balancing, connection limits, outlier detection and failover. The failover targets within a
+site are priorities of one cluster. An aggregate cluster is used only if the targets may have the same address, or need
+settings of their own: across sites, and behind one terminating gateway.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from rostra.agent.xds.shapes import (
     extension,
     some,
 )
-from rostra.agent.xds.traffic import DirectEndpoint, Outbound, Priorities, Route
+from rostra.agent.xds.traffic import DirectEndpoint, GatewayEndpoint, Outbound, Priorities, Route
 from rostra.agent.xds.upstreams import attempts, remote
 from rostra.connect_proxy.attempts import ATTEMPTS_EACH_MAX
 from rostra.connect_proxy.hot_restart import DRAIN_S
@@ -80,6 +82,9 @@ _EJECTION = {
 }
 #: In a cluster with gateways, an attempt tries this many instances itself. The gateways try others.
 _DIRECT_MAX = 3
+#: The key in an endpoint's metadata that selects the TLS settings of a failover target.
+_TARGET = "target"
+_READ_FROM_AGGREGATE = ("circuit_breakers", "connection_pool_per_downstream_connection", "metadata")
 
 
 def targets_of(node: Json) -> list[str]:
@@ -104,7 +109,7 @@ def can_strand(priorities: Priorities) -> bool:
 
 
 def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
-    """Add the cluster of a resolver node (an aggregate cluster if it has failover), and return its name."""
+    """Add the cluster of a resolver node, with its failover targets, and return its name."""
     node = outbound.chain["Nodes"][resolver]
     if "SiteRoutes" in node:
         return _add_routes(compiled, outbound, node)
@@ -118,9 +123,9 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
         text = f"envoy_cluster_json of {outbound.name} is ignored: its chain has several targets"
         compiled.problems.append(Problem(text))
     timeout_ns = parse_duration(node["Resolver"]["ConnectTimeout"])
-    settings: Json = {"connect_timeout": duration(timeout_ns)}
-    settings |= defaults.breakers(outbound.config.get("limits", {})) | flows.of_target(compiled.own, targets[0])
-    each = settings | defaults.pool(outbound.chain["Protocol"], _reuse(outbound))
+    each: Json = {"connect_timeout": duration(timeout_ns)}
+    each |= defaults.breakers(outbound.config.get("limits", {})) | flows.of_target(compiled.own, targets[0])
+    each |= defaults.pool(outbound.chain["Protocol"], _reuse(outbound))
     first = outbound.endpoints.get(targets[0]["ID"], ())
     each |= remote.KEEPALIVE | balancing(
         node.get("LoadBalancer", {}),
@@ -130,22 +135,74 @@ def add_resolver(compiled: Compiled, outbound: Outbound, resolver: str) -> str:
         has_fallback=len(targets) > 1 or len(first) > 1,
     )
     plan = None if outbound.is_http else attempts.of_upstream(compiled.own, outbound, node)
-    members = []
-    for i, target in enumerate(targets):
-        member = f"failover-target~{i}~{name}" if len(targets) > 1 else name
-        priorities = outbound.endpoints.get(target["ID"], ())
-        own = each | _to_target(compiled, target)
-        if plan:
-            own |= plan.of_cluster(timeout_ns, is_default=timeout_ns == CONNECT_TIMEOUT_NS) | _policy(plan, node)
-        members.append(add_cluster(compiled, member, priorities, own, plan, ejects=_has_check(outbound)))
-    for member, service in zip(members, (target["Service"] for target in targets)):
-        compiled.sources[CLUSTERS, member] = f"service-resolver/{service}, service-defaults/{service} and the upstream"
-        compiled.sources[ENDPOINTS, member] = f"the instances of {service} in the catalog"
-    if len(members) == 1:
-        return members[0]
-    whole = extension("clusters.aggregate.v3.ClusterConfig", clusters=members)
-    settings |= {"cluster_type": whole, "lb_policy": "CLUSTER_PROVIDED", "alt_stat_name": compiled.own.stat(name)}
-    return compiled.add(CLUSTERS, name, settings)
+    if plan:
+        each |= plan.of_cluster(timeout_ns, is_default=timeout_ns == CONNECT_TIMEOUT_NS) | _policy(plan, node)
+    if outbound.is_http and _share_a_gateway(outbound, targets):
+        members = [
+            _add_targets(compiled, outbound, f"failover-target~{i}~{name}", [target], each)
+            for i, target in enumerate(targets)
+        ]
+        return _add_aggregate(compiled, name, members, each)
+    return _add_targets(compiled, outbound, name, targets, each, plan)
+
+
+def _share_a_gateway(outbound: Outbound, targets: Sequence[Json]) -> bool:
+    """Return whether a terminating gateway serves two of these targets. A cluster can have an address only once."""
+    gateways = [
+        (one.address, one.port)
+        for target in targets
+        for one in {*chain.from_iterable(outbound.endpoints.get(target["ID"], ()))}
+        if isinstance(one, GatewayEndpoint)
+    ]
+    return len({*gateways}) < len(gateways)
+
+
+def _add_targets(
+    compiled: Compiled,
+    outbound: Outbound,
+    name: str,
+    targets: Sequence[Json],
+    settings: Json,
+    plan: attempts.Plan | None = None,
+) -> str:
+    """Add one cluster whose priorities are those of all `targets` in turn, and return its name.
+
+    The targets thus share its pools and limits. Each endpoint selects the TLS settings of its own target.
+    """
+    sockets = {_digest(target["SNI"], target["ID"]): _to_target(compiled, target) for target in targets}
+    first, *later = sockets
+    matches = [{"name": one, "match": {_TARGET: one}} | sockets[one] for one in later]
+    settings = settings | sockets[first] | some(transport_socket_matches=matches)
+    allowed = Targets(compiled.own.targets)
+    target_of: dict[tuple[str, int], str] = {}
+    priorities: list[tuple[Endpoint, ...]] = []
+    for mark, target in zip(sockets, targets):
+        if target_of and plan and plan.addresses > 1:
+            break  # only health checks move TCP connections, and a list of alternatives must stay within its target
+        for group in outbound.endpoints.get(target["ID"], ()):
+            new = (one for one in group if target_of.get((one.address, one.port), mark) == mark)
+            priorities.append(tuple(one for one in new if may_dial(compiled, allowed, one.address)))
+            target_of |= {(one.address, one.port): mark for one in priorities[-1]}
+    marks = {at: mark for at, mark in target_of.items() if mark != first}
+    name = add_cluster(compiled, name, tuple(priorities), settings, plan, ejects=_has_check(outbound), marks=marks)
+    services = list(dict.fromkeys(target["Service"] for target in targets))
+    compiled.sources[CLUSTERS, name] = (
+        f"service-resolver/{services[0]}, service-defaults/{services[0]} and the upstream"
+    )
+    compiled.sources[ENDPOINTS, name] = f"the instances of {', '.join(services)} in the catalog"
+    return name
+
+
+def _add_aggregate(compiled: Compiled, name: str, members: list[str], settings: Json) -> str:
+    """Add a cluster that uses the first of `members` that has an endpoint which is not ejected.
+
+    It gets those of a member's `settings` that Envoy reads from the cluster that a listener or route names. Its own
+    count of connections stays 0, so `connection_limit.py` has to apply `MaxConnections`.
+    """
+    whole = {key: settings[key] for key in _READ_FROM_AGGREGATE if key in settings}
+    whole |= {"cluster_type": extension("clusters.aggregate.v3.ClusterConfig", clusters=members)}
+    whole |= {"lb_policy": "CLUSTER_PROVIDED", "alt_stat_name": compiled.own.stat(name)}
+    return compiled.add(CLUSTERS, name, whole)
 
 
 def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
@@ -194,11 +251,8 @@ def _add_routes(compiled: Compiled, outbound: Outbound, node: Json) -> str:
         )
     if len(members) == 1:
         return members[0]
-    whole = {"cluster_type": extension("clusters.aggregate.v3.ClusterConfig", clusters=members)}
-    whole |= breakers | flows.of_target(compiled.own, node["SiteRoutes"][0].target, node["SiteRoutes"][0].site)
-    return compiled.add(
-        CLUSTERS, name, whole | {"lb_policy": "CLUSTER_PROVIDED", "alt_stat_name": compiled.own.stat(name)}
-    )
+    named = flows.of_target(compiled.own, node["SiteRoutes"][0].target, node["SiteRoutes"][0].site)
+    return _add_aggregate(compiled, name, members, breakers | defaults.pool(protocol, {}) | named)
 
 
 def _by_target(routes: Sequence[Route]) -> list[list[Route]]:
@@ -225,15 +279,17 @@ def add_cluster(
     ejects: bool = False,
     via: str = "",
     gateways: Sequence[Endpoint] = (),
+    marks: Mapping[tuple[str, int], str] = {},
 ) -> str:
     """Add a cluster and return its name. It uses EDS unless an endpoint is a host name: see `host_names.py`.
 
     If the `plan` of a TCP cluster has alternatives, they replace the outlier detection in `settings`, unless `ejects`
     is set. With `via`, the endpoints are mesh gateways. Otherwise, `gateways` may be another way to them.
+    `marks` names the `transport_socket_matches` of the endpoints that have one.
     """
     targets = Targets(compiled.own.targets)
     kept = [[one for one in group if may_dial(compiled, targets, one.address)] for group in (*priorities, gateways)]
-    endpoints = assignment(filter(None, kept))
+    endpoints = assignment(filter(None, kept), marks)
     hosts = {one.address for priority in kept for one in priority}
     has_only_addresses = all(map(is_address, hosts))
     rule = None
@@ -316,12 +372,22 @@ def add_socket_cluster(compiled: Compiled, name: str, path: str, settings: Json)
     return compiled.add(CLUSTERS, name, found | {"alt_stat_name": compiled.own.stat(name)} | settings)
 
 
-def assignment(priorities: Iterable[Iterable[Endpoint]]) -> Json:
+def assignment(priorities: Iterable[Sequence[Endpoint]], marks: Mapping[tuple[str, int], str] = {}) -> Json:
+    """Return a `ClusterLoadAssignment`. All endpoints of a priority must have the same one of `marks`, or none."""
+
     def shown(one: Endpoint) -> Json:
         at = {"socket_address": {"address": one.address, "port_value": one.port}}
         return {"endpoint": {"address": at}, "load_balancing_weight": one.weight or 1}
 
-    groups = [{"priority": i, "lb_endpoints": [*map(shown, priority)]} for i, priority in enumerate(priorities)]
+    groups = []
+    for i, priority in enumerate(priorities):
+        group: Json = {"priority": i, "lb_endpoints": [*map(shown, priority)]}
+        if mark := marks.get((priority[0].address, priority[0].port)):
+            metadata = {"filter_metadata": {"envoy.transport_socket_match": {_TARGET: mark}}}
+            group["lb_endpoints"] = [member | {"metadata": metadata} for member in group["lb_endpoints"]]
+            # If an address passes to another target, Envoy then replaces the endpoint, and reuses none of its pools.
+            group["locality"] = {"sub_zone": mark}
+        groups.append(group)
     return {"endpoints": groups, "policy": _UNTIL_THE_LAST}
 
 
@@ -414,7 +480,7 @@ def with_alternatives(assignment: Json, rule: Alternatives) -> Json:
                 others = iter([member] * (ATTEMPTS_EACH_MAX - 1))
             listed = _listing(member, list(islice(others, rule.addresses - 1)))
             # Envoy ignores a changed list of an endpoint that it knows, but replaces one whose locality has changed.
-            locality = {"sub_zone": _digest(listed["endpoint"])}
+            locality = {"sub_zone": _digest(listed["endpoint"], *listed.get("metadata", {}).values())}
             groups.append({"priority": priority, "locality": locality, "lb_endpoints": [listed]})
     return assignment | {"endpoints": groups}
 

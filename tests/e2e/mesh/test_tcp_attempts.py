@@ -11,10 +11,11 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from tests.support.mesh.tcp_paths import ENGINES, Greeter, TcpPaths, envoy_of, greeting, greetings
+from tests.support.mesh import resolvers
+from tests.support.mesh.tcp_paths import ENGINES, Greeter, TcpPaths, Way, envoy_of, greeting, greetings
 from tests.support.mesh_entries import entry
 from tests.support.processes import eventually
-from tests.support.traffic import ask, needs_envoy, who, write
+from tests.support.traffic import ask, flow, needs_envoy, who, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e, needs_envoy]
 
@@ -179,6 +180,38 @@ def test_only_a_health_check_causes_a_failover_within_a_site(paths, greeters, en
     wait_for(way, standby)
 
 
+@pytest.mark.parametrize("engine", ["envoy", long("builtin")])
+def test_health_checks_cause_a_failover_behind_one_terminating_gateway(paths, greeters, engine):
+    primary, standby = greeters(2)
+    service = paths.new_name("external")
+    paths.add_instances(paths.home, service, "terminating", [primary.address])
+    paths.add_instances(paths.home, f"{service}-standby", "terminating", [standby.address])
+    paths.add_terminating_gateway(paths.home, service, f"{service}-standby")
+    write(paths.home, entry("service-resolver", service, Failover={"*": {"Service": f"{service}-standby"}}))
+    caller = paths.new_name("caller")
+    way = Way(paths.add_caller(caller, engine, service, {}), service, paths.home, caller)
+    wait_for(way, primary)
+
+    paths.fail_check(primary.address)
+    wait_for(way, standby)
+    paths.pass_check(primary.address)
+    wait_for(way, primary)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ENGINES)
+def test_limit_across_sites_is_named_in_the_flows(paths, engine):
+    listener = paths.listener("builtin")
+    resolver = resolvers.Resolver("site", engine, "builtin", limit=1)
+    way = resolvers.open_resolved(paths, resolver, listener.getsockname())
+    client, server = way.establish(listener)
+
+    with client, server:
+        assert greeting(way) == ""
+
+    flow(paths.home, f"source={way.caller}", Destination=way.service, LimitedBy=["MaxConnections"])
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 def test_connections_go_to_another_site_only_once_all_local_instances_have_stopped(paths, greeters, engine):
@@ -211,6 +244,25 @@ def test_explicit_passive_health_check_ejects_an_instance(paths, greeters, engin
     stopped.start()
 
     assert greetings(way, 40) == {running.name: 40}
+
+
+@pytest.mark.parametrize("path", ["builtin builtin", "envoy builtin", long("builtin envoy"), long("envoy envoy")])
+def test_instance_at_its_limit_leaves_a_connection_to_another(paths, path):
+    listeners = [paths.listener(path) for _ in range(2)]
+    way = paths.open(path, [], resolver=BY_SOURCE)  # all connections go to the same instance first
+    write(paths.home, entry("service-defaults", way.service, MaxInboundConnections=2))
+    paths.add_instances(paths.home, way.service, path.split()[-1], [one.getsockname() for one in listeners])
+    with ExitStack() as stack:
+
+        def is_served():
+            client = stack.enter_context(way.connect())
+            ready = select.select([client, *listeners], [], [], 60)[0]
+            return client not in ready and stack.enter_context(ready[0].accept()[0])
+
+        for _ in range(3):
+            eventually("it is served", is_served, 30, 0.1)
+
+        assert [bool(is_served()), bool(is_served())] == [True, False]
 
 
 @pytest.mark.parametrize("engine", ENGINES)

@@ -164,6 +164,19 @@ def test_ejection_of_all_instances_refuses_no_request(api, status, config, has_s
     assert set(counted(at, 40)) <= set(names(apps))
 
 
+def test_failed_over_service_behind_a_gateway_refuses_no_request_after_an_ejection(api):
+    (primary,) = api.instances(1, has_sidecar=False)
+    (spare,) = api.instances(1, api.spare, has_sidecar=False)
+    api.agent.api.done(f"/v1/agent/check/fail/{primary.name}")
+    api.behind_gateway()
+    at = api.caller(api.failover)
+    reaches(at, spare.name)
+
+    respond([spare], 503)
+
+    assert {ask(at, method="POST").headers["x-app"] for _ in range(60)} == {spare.name}
+
+
 def test_instance_that_fails_every_request_is_ejected_from_among_equal_ones(api):
     broken, *others = api.instances(3)
     at = api.caller({})

@@ -203,6 +203,10 @@ class TcpPaths(ExitStack):
         site, name = self._instances[application]
         site.api.done(f"/v1/agent/check/fail/{name}")
 
+    def pass_check(self, application: Any) -> None:
+        site, name = self._instances[application]
+        site.api.done(f"/v1/agent/check/pass/{name}")
+
     def clear(self) -> None:
         """Deregister all services, so that their processes end."""
         while self._registered:
