@@ -208,3 +208,23 @@ def test_holder_in_another_datacenter_whose_link_is_cut(hosts: Hosts) -> None:
     hosts.destroy_session(far)
 
     hosts.assert_next_holder_is_alone(far)
+
+
+def test_lost_slot_of_a_semaphore(hosts: Hosts, processes: Processes) -> None:
+    hosts.start_cluster([SERVER])
+    api = hosts.apis[SERVER]
+    slots = " || ".join(f'{{ exec 9>"{processes.directory}/slot{n}"; flock --nonblock 9; }}' for n in range(2))
+    program = f'trap "" TERM; if {slots}; then echo {ALONE}; else echo {OVERLAP}; fi; exec sleep 600'
+    argv = [*([CONSUL] if CONSUL else ROSTRA), "lock", "-n=2", "pool", program]
+    holders = [processes.start([*inside(CLIENT), *argv]) for _ in range(2)]
+    eventually("two programs run", lambda: all(ALONE in holder.log for holder in holders), 30)
+    session = next(iter(json.loads(api.keys("pool/.lock")["pool/.lock"])["Holders"]))
+    contender = processes.start([*inside(SERVER), *argv])
+    eventually("the third one contends", lambda: len(api.keys("pool/")) == 4, 30)
+    entries = int(hosts.stats(SERVER)["raft"]["last_log_index"])
+
+    api.done(f"/v1/session/destroy/{session}")
+
+    eventually("the third program runs", lambda: ALONE in contender.log or OVERLAP in contender.log, 90)
+    assert OVERLAP not in contender.log
+    assert int(hosts.stats(SERVER)["raft"]["last_log_index"]) - entries < 200, "the contender's retries are paced"
