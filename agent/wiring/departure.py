@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import signal
 from collections.abc import Callable
 
@@ -18,7 +19,7 @@ from rostra.agent.wiring.lifetime import Lifetime
 from rostra.agent.wiring.own_node import OwnNode
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import log as logging
-from rostra.runtime.process import stored_sockets
+from rostra.runtime.process import stored_sockets, systemd
 from rostra.wire.conventions.lock_timing import RESTART_S, RESTART_UNIT_S
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.members import MEMBER_LEAVE, MEMBER_RESTART
@@ -97,7 +98,10 @@ class Departure:
         """Ask the leader not to declare this node failed while it restarts, and keep its ports open meanwhile."""
         if self.sync is None:
             return
-        stored_sockets.store(await self._prepare_restart())
+        wait_s = await self._prepare_restart()
+        stored_sockets.store(wait_s)
+        if wait_s and self.holders_may_wait_s() < math.inf:
+            systemd.exit_within(wait_s)  # the unit can close the ports only after this process has exited
 
     async def announce_move(self) -> None:
         """Ask the leader not to declare this node failed while it restarts with its new address."""

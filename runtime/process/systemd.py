@@ -13,6 +13,8 @@ it before starting any child process.
 from __future__ import annotations
 
 import atexit
+import faulthandler
+import math
 import os
 import socket
 import threading
@@ -32,6 +34,8 @@ _PING = "WATCHDOG=1"
 DRAIN_S = 3.0
 #: The limit of the backlog, in messages. The oldest is dropped first.
 _BACKLOG_MAX = 256
+#: A process with a limited watchdog ends itself this long after systemd should have.
+_OWN_WATCHDOG_LAG_S = 0.5
 
 _lock = threading.Lock()
 _backlog: deque[tuple[str, list[int]]] = deque()  # each message has its own copies of its descriptors
@@ -54,6 +58,10 @@ PASSED_FDS = _given()
 _limit_s: Callable[[], float] | None = None
 #: The watchdog's timeout, or 0 until `run_watchdog` has started.
 _timeout_s = 0.0
+#: The monotonic time at which the process exits at the latest: see `exit_within`.
+_exit_at = math.inf
+#: Where the timer of that exit writes its traceback, or -1 while there is no timer.
+_null_fd = -1
 
 
 def ready(status: str = "") -> None:
@@ -98,12 +106,21 @@ def remove_fd(name: str) -> None:
 def limit_watchdog(limit_s: Callable[[], float]) -> None:
     """Keep the watchdog's timeout at or below `limit_s()`. A unit without a watchdog does not get one.
 
-    The function is called before each ping. Call this again to apply a lower result at once.
+    The function is called before each ping. Call this again to apply a lower result at once. systemd suspends the
+    watchdog when it begins to stop a unit, so the process also enforces such a limit itself.
     """
     global _limit_s
     _limit_s = limit_s
-    if _timeout_s and limit_s() < _timeout_s:
+    if _timeout_s and (limit_s() < _timeout_s or _null_fd < 0):
         _ping()
+
+
+def exit_within(seconds: float) -> None:
+    """End this process after `seconds`, whatever it is doing then. Without systemd, do nothing."""
+    global _exit_at
+    if _address:
+        _exit_at = time.monotonic() + seconds
+        _set_exit_timer(math.inf)
 
 
 async def run_watchdog() -> None:
@@ -112,9 +129,12 @@ async def run_watchdog() -> None:
 
     global _timeout_s
     _timeout_s = _timeout_s or _unit_timeout_s()
-    while _timeout_s:
-        _ping()
-        await asyncio.sleep(min(_timeout_s / 2, _PING_EVERY_S))
+    try:
+        while _timeout_s:
+            _ping()
+            await asyncio.sleep(min(_timeout_s / 2, _PING_EVERY_S))
+    finally:
+        _set_exit_timer(math.inf)
     await asyncio.Event().wait()
 
 
@@ -124,11 +144,27 @@ def _unit_timeout_s() -> float:
 
 def _ping() -> None:
     global _timeout_s
-    wanted_s = min(_unit_timeout_s(), _limit_s()) if _limit_s else _unit_timeout_s()
+    limit_s = _limit_s() if _limit_s else math.inf
+    wanted_s = min(_unit_timeout_s(), limit_s)
     if wanted_s != _timeout_s:
         _timeout_s = wanted_s
         _tell(f"WATCHDOG_USEC={round(wanted_s * 1e6)}")
     _tell(_PING)
+    _set_exit_timer(limit_s + _OWN_WATCHDOG_LAG_S)
+
+
+def _set_exit_timer(in_s: float) -> None:
+    """Exit after `in_s` or at `_exit_at`, unless this is called again. The timer needs neither the GIL nor stderr."""
+    global _null_fd
+    in_s = min(in_s, _exit_at - time.monotonic())
+    with suppress(OSError, RuntimeError):  # no descriptor or thread is left; the next ping tries again
+        if in_s < math.inf:
+            _null_fd = _null_fd if _null_fd >= 0 else os.open(os.devnull, os.O_WRONLY)
+            faulthandler.dump_traceback_later(max(in_s, 0.001), exit=True, file=_null_fd)
+        elif _null_fd >= 0:
+            faulthandler.cancel_dump_traceback_later()
+            os.close(_null_fd)
+            _null_fd = -1
 
 
 @atexit.register

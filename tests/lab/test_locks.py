@@ -19,7 +19,13 @@ CLIENTS = ("consul", "rostra")
 #: It ignores SIGTERM, so it runs for as long as its client allows.
 PROGRAM = 'trap "" TERM; while :; do date +%s.%N >> "/opt/$1.log"; sleep 0.2; done'
 RESTART = "systemctl restart --no-block rostra"
+#: The pause lets the holders reach the agent that can hang.
+HANG = (
+    "echo 'signal.signal(signal.SIGTTIN, lambda *_: time.sleep(999))' > /opt/fault.py; systemctl restart rostra;"
+    " sleep 2; kill -TTIN $(systemctl show -P MainPID rostra)"
+)
 OF_CLIENTS = {
+    "hung-restart": f"{HANG}; {RESTART}",
     "killed": "systemctl kill -s KILL rostra",
     "frozen": "systemctl kill -s STOP rostra",
     "cut-off": "ip link set eth0 down",

@@ -110,3 +110,23 @@ def test_oom_kill_of_a_child_stops_no_unit():
     ]
     assert len(sections) >= 8
     assert [name for name, section in sections if "OOMPolicy=continue\n" not in section] == []
+
+
+@pytest.mark.parametrize(
+    ("limit", "status"),
+    [("systemd.limit_watchdog(lambda: 0.01)", 1), ("systemd.exit_within(0.01)", 1), ("pass", 0)],
+    ids=["limited watchdog", "deadline", "no limit"],
+)
+def test_process_with_a_limit_ends_itself_if_systemd_does_not(tmp_path, limit, status):
+    program = f"""
+import asyncio, signal
+async def main():
+    watchdog = asyncio.create_task(systemd.run_watchdog())
+    await asyncio.sleep(0)
+    {limit}
+    if {status}:
+        signal.pause()
+asyncio.run(main())
+"""
+    with stalled(tmp_path, program) as (process, _):
+        assert process.wait(30) == status
