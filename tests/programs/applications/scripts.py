@@ -112,6 +112,9 @@ def _draw(random: Random, ending: str, place: str, pauses_s: Sequence[float]) ->
         resets=random.random() < 0.5,
         pauses=pauses,
     )
+    if ending == EARLY and "server reads" in pauses:
+        # A proxy would reuse the connection while the handler still reads, and another exchange would wait for it.
+        script = script._replace(server_closes=True)
     if ending == EARLY:  # a large response would wait for the client to read, and the client for the server
         return script._replace(download_bytes=10, download_framing=random.choice(framings))
     if ending == NO_WAIT:  # a reset would discard the request's unsent part on any path
