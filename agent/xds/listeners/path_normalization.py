@@ -3,7 +3,8 @@
 Normalization lets a rule see the path that the application will use, but it breaks signed URLs. The decision is read
 from the compiled routes, so it covers every kind of rule. Envoy has the setting only for a whole filter chain, so the
 first rule on paths drains the chain. A draining connection gets the new rules and does not normalize. Intentions deny
-its ambiguous paths (rbac.py), and `at_gateway` adds a route that refuses them.
+its ambiguous paths (rbac.py), and `at_gateway` adds a route that refuses them. So the setting is marked as
+protective only for extensions and the mesh entry: if Envoy rejects the new listener, the previous one may serve on.
 """
 
 from __future__ import annotations
@@ -32,21 +33,22 @@ def at_service(inbound: Inbound, host: Json, settings: Json) -> Json:
     escaped_slashes = settings.get("PathWithEscapedSlashesAction")
     is_asked_for = "MergeSlashes" in settings or escaped_slashes in _CHANGES_SLASHES
     has_extension = any(one.listeners == INBOUND for one in inbound.extensions("connect-proxy"))
-    is_needed = is_asked_for or has_extension or _reads_path(host)
-    return protective(
-        normalize_path=is_needed and "InsecureDisablePathNormalization" not in settings,
-        merge_slashes="MergeSlashes" in settings,
-        path_with_escaped_slashes_action=escaped_slashes,
-    )
+    is_allowed = "InsecureDisablePathNormalization" not in settings
+    fields = protective(merge_slashes="MergeSlashes" in settings, path_with_escaped_slashes_action=escaped_slashes)
+    if is_asked_for or has_extension:
+        return protective(normalize_path=is_allowed) | fields
+    return {"normalize_path": is_allowed and _reads_path(host)} | fields
 
 
 def at_gateway(own: Inbound, table: Json) -> tuple[Json, Json]:
     """Return the route configuration for a port of an ingress or API gateway, and its connection manager's fields."""
+    has_extension = bool(own.entry(API_GATEWAY) and own.extensions(API_GATEWAY))
+    fields = protective(normalize_path=True) if has_extension else {}
     if not _reads_path(table):
-        return table, protective(normalize_path=bool(own.entry(API_GATEWAY) and own.extensions(API_GATEWAY)))
+        return table, fields
     refusal = routes.refusal(_PARENT_SEGMENT, 400, "ambiguous_path")
     hosts = [host | {"routes": [refusal, *host["routes"]]} for host in table.get("virtual_hosts", ())]
-    return table | {"virtual_hosts": hosts}, protective(normalize_path=True)
+    return table | {"virtual_hosts": hosts}, fields or {"normalize_path": True}
 
 
 def _reads_path(value: object) -> bool:

@@ -154,12 +154,15 @@ def test_forwarded_token_satisfies_the_gateway_and_the_sidecar(site: Site) -> No
 
 
 def test_changing_rules_and_providers_drains_no_connection_of_a_gateway(site: Site) -> None:
+    """The port has a rule on paths throughout, because its first one changes the listener."""
+    write(site.agent, route("first", staff={}))
+    eventually("paths are normalized", lambda: ask(site.first, "/a/./b").json()["path"] == "/a/b")
     with site.calling(site.first, "/staff"), site.calling(site.second, "/"):
         write(site.agent, route("first", staff=requiring("one")))
         reaches(site.first, 401, path="/staff")
         write(site.agent, site.provider("one", Locations=FORWARDED))
         eventually("Forward applies", lambda: site.received(site.first, "/staff", "one")[0])
-        write(site.agent, route("first"))
+        write(site.agent, route("first", staff={}))
         reaches(site.first, "api", path="/staff")
 
 
