@@ -15,7 +15,7 @@ from rostra.agent.xds.observability import flows
 from rostra.agent.xds.protections import of_hatch, protective
 from rostra.agent.xds.shapes import CLUSTERS, LISTENERS, ROUTES, UNSENT, Compiled, duration, extension
 from rostra.agent.xds.traffic import Inbound, Outbound
-from rostra.agent.xds.upstreams import attempts, clusters, routes
+from rostra.agent.xds.upstreams import attempts, clusters, connection_limit, routes
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS, PORT_SUFFIX, Address, Endpoint, NamedPort
 from rostra.mesh import virtual
 from rostra.mesh.entries import GLOBAL
@@ -128,7 +128,7 @@ def add_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> None:
     if outbound.is_http:
         hosts = [routes.host(name, routes.of_chain(compiled, outbound)) | defaults.retry_buffer(config)]
         compiled.add(ROUTES, name, {"virtual_hosts": hosts, "response_headers_to_remove": [UNSENT]})
-    chains = [{"filters": [_to_upstream(compiled, outbound, config)]}]
+    chains = [{"filters": _to_upstream(compiled, outbound, config)}]
     compiled.drains = outbound.drained is not None
     if hatches := outbound.config.get("envoy_listener_json"):
         compiled.add(LISTENERS, hatches[0].get("name", name), of_hatch(hatches[0]))
@@ -147,7 +147,7 @@ def add_redirected(compiled: Compiled, at: Address, upstreams: tuple[Outbound, .
         return {"filter_chain_match": {"prefix_ranges": ranges}, "filters": list(filters)}
 
     added = Compiled(compiled.own)  # discarded: `add_upstream` adds the clusters
-    chains = [to(one.virtual, 32, _to_upstream(added, one, config)) for one in upstreams if one.virtual]
+    chains = [to(one.virtual, 32, *_to_upstream(added, one, config)) for one in upstreams if one.virtual]
     # Refuse loopback: a direct connection to this listener would make Envoy call itself forever.
     chains += [to(virtual.NETWORK, virtual.PREFIX_BITS), to("127.0.0.0", 8), to("::1", 128)]
     if "MeshDestinationsOnly" not in compiled.own.mesh.get("TransparentProxy", {}):
@@ -169,11 +169,11 @@ def _id(compiled: Compiled, outbound: Outbound) -> str:
     return f"upstream/{name}" if name.startswith(("public_listener", "exposed_path_")) else name
 
 
-def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> Json:
+def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> list[Json]:
     if not outbound.is_http:
-        return routes.of_connections(compiled, outbound)
+        return connection_limit.tcp_filters(compiled, outbound)
     counting = shapes.grpc_stats(outbound.chain["Protocol"])
-    return shapes.http_proxy(
+    manager = shapes.http_proxy(
         routes.stat_of(compiled, outbound),
         compiled.own.scope + _id(compiled, outbound),
         defaults.for_outbound(config, [outbound]),
@@ -181,6 +181,7 @@ def _to_upstream(compiled: Compiled, outbound: Outbound, config: Json) -> Json:
         allows_resets=compiled.own.setting.allows_resets,
         **flows.of_requests(compiled.own, outbound.chain["Protocol"]),
     )
+    return [manager]
 
 
 def _add_local(compiled: Compiled, name: str, at: Address, settings: Json) -> str:
@@ -223,7 +224,7 @@ def _destination_chains(
     compiled: Compiled,
     dialed: Mapping[Address, Outbound],
     others: list[Json],
-    filter_of: Callable[[Outbound], Json],
+    filters_of: Callable[[Outbound], list[Json]],
     config: Json,
 ) -> Iterator[Json]:
     """Yield the chains for the destinations' ports. `others` are the chains for any port.
@@ -238,11 +239,11 @@ def _destination_chains(
         for host, upstream in ((at.host, one) for at, one in dialed.items() if at.port == port and at.host != "::1"):
             if is_address(host):
                 match: Json = {"prefix_ranges": [{"address_prefix": host, "prefix_len": 128 if ":" in host else 32}]}
-                found.append({"filter_chain_match": match, "filters": [filter_of(upstream)]})
+                found.append({"filter_chain_match": match, "filters": filters_of(upstream)})
             elif upstream.is_http:
                 by_host[host] = upstream
             else:
-                found.append({"filter_chain_match": {"server_names": [host]}, "filters": [filter_of(upstream)]})
+                found.append({"filter_chain_match": {"server_names": [host]}, "filters": filters_of(upstream)})
         if by_host:
             match = _PLAIN | {"application_protocols": ["http/1.0", "http/1.1", "h2c"]}
             manager = _by_host_header(compiled, port, by_host, config, has_passthrough=bool(passthrough))
