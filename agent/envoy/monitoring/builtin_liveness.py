@@ -21,7 +21,8 @@ _OF_GATEWAY: dict[str, object] = {"Numbers": True, "End": False}
 async def report_unresponsive_proxies(envoys: Envoys) -> None:
     """Keep `envoys.unresponsive` current until cancelled."""
 
-    async def test(proxy_id: str, command: dict[str, object]) -> None:
+    async def test(proxy_id: str, command: dict[str, object], after_s: float) -> None:
+        await asyncio.sleep(after_s)
         for _ in range(MISSES_MIN):
             commands = _commands_of(envoys, proxy_id)
             if commands is None or await commands.give(command) is not None:
@@ -33,10 +34,8 @@ async def report_unresponsive_proxies(envoys: Envoys) -> None:
         await asyncio.sleep(ROUND_S)
         rows = [one.row for one in envoys.local.services.values() if _commands_of(envoys, one.row.id)]
         envoys.unresponsive &= {row.id for row in rows}
-        async with asyncio.TaskGroup() as group:
-            for row in rows:
-                group.create_task(test(row.id, _OF_GATEWAY if row.kind == MESH else _OF_SIDECAR))
-                await asyncio.sleep(PAUSE_S)
+        commands = {row.id: _OF_GATEWAY if row.kind == MESH else _OF_SIDECAR for row in rows}
+        await asyncio.gather(*(test(*pair, i * PAUSE_S) for i, pair in enumerate(commands.items())))
 
 
 def _commands_of(envoys: Envoys, proxy_id: str) -> ProxyCommands | None:
