@@ -65,7 +65,8 @@ def _is_early_close(case: Case) -> bool:
 
 def _is_early_response(case: Case) -> bool:
     has_run = bool(case.mesh.requests) and case.request_is_at_most_cut
-    return case.script.ending == scripts.EARLY and case.differs_only_in("requests") and has_run
+    is_lost = case.mesh.status == 503 and case.mesh.requests != case.direct.requests
+    return case.script.ending == scripts.EARLY and has_run and (case.differs_only_in("requests") or is_lost)
 
 
 def _is_aborted_message(case: Case) -> bool:
