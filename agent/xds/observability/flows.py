@@ -104,10 +104,9 @@ def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
 def of_limited_connections(own: Own, target: Json, site: str) -> list[Json]:
     """Return the access loggers for the connections to `target` that `upstreams/connection_limit.py` refuses."""
     named = f"{_name(qualified(site, target['Service']))}/{_name(target.get('ServiceSubset', ''))}"
-    settings = _log(own, "-", "0", "1", _SIZES, "dial", _name(own.service), _TO, "%RESPONSE_FLAGS%", named, "", "")
-    is_refused = holds(
-        "has(connection.termination_details) && connection.termination_details == 'connection_limit_reached'"
-    )
+    settings = _log(own, "-", "0", "1", _SIZES, "dial", _name(own.service), _TO, "UO", named, "", "")
+    # Envoy records no cause for this refusal. All others before the choice of a cluster have one.
+    is_refused = holds("!has(xds.cluster_name) && response.flags == 0 && !has(connection.termination_details)")
     return [logger | {"filter": is_refused} for logger in settings.get("access_log", ())]
 
 
