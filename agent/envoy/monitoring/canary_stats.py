@@ -36,7 +36,7 @@ _DENIED_ROUNDS = 3
 #: The gRPC statuses here are the server errors, and 7, with which Envoy denies a request.
 _COUNTERS = (
     r"(?:retry\.)?upstream_rq_(?:completed|5xx|403|50[0234])|upstream_rq_time|upstream_cx_none_healthy"
-    rf"|upstream_cx_connect_fail|grpc\.(?:{'|'.join(map(str, GRPC_FAILURES))}|7)"
+    rf"|upstream_rq_retry|upstream_cx_connect_fail|grpc\.(?:{'|'.join(map(str, GRPC_FAILURES))}|7)"
 )
 _COUNTER = re.compile(
     r"^cluster\.(?:[^.]+~)?([^.~]+)\.([^~]+)\.default\.([^.]+)\.internal\.[^.]+\.consul\.(?:source~([^.]+)\.)?"
@@ -95,7 +95,8 @@ class CanaryCounter:
         rise = now if now["completed"] < last["completed"] else now - last  # a restart resets the counters
         self.denied_rounds = _DENIED_ROUNDS if is_denied else max(0, self.denied_rounds - 1)
         if self.denied_rounds:
-            self.total["denied"] += max(0, rise["completed"] - rise["retried"])
+            # A request that the proxy gives up after its one repeat has no status here, but counts two retries.
+            self.total["denied"] += max(0, rise["completed"] - rise["retried"]) or (rise["retry"] + 1) // 2
             return
         unhealthy = min(rise["503"], rise["healthy"])
         unreached = min(rise["503"] - unhealthy, rise["fail"])
