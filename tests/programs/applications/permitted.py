@@ -51,9 +51,13 @@ def _is_prefix(mesh: Body | None, direct: Body | None) -> bool:
     return mesh == direct or bool(mesh and direct and mesh.end == "cut" and mesh.size <= direct.size)
 
 
+def _runs_max(script: Script) -> int:
+    """Return how often a request may run if its connection is lost before a response."""
+    return 2 if script.method in scripts.SAFE_METHODS else 1
+
+
 def _is_no_response(case: Case) -> bool:
-    runs_max = 2 if case.script.method in scripts.SAFE_METHODS else 1
-    repeats = [case.direct.requests * runs for runs in range(1, runs_max + 1)]
+    repeats = [case.direct.requests * runs for runs in range(1, _runs_max(case.script) + 1)]
     return case.script.ending == scripts.CRASH and case.mesh.status == 503 and case.mesh.requests in repeats
 
 
@@ -64,7 +68,8 @@ def _is_early_close(case: Case) -> bool:
 
 
 def _is_early_response(case: Case) -> bool:
-    has_run = bool(case.mesh.requests) and case.request_is_at_most_cut
+    are_prefixes = all(_is_prefix(body, whole) for body in case.mesh.requests for whole in case.direct.requests)
+    has_run = are_prefixes and 1 <= len(case.mesh.requests) <= _runs_max(case.script)
     is_lost = case.mesh.status == 503 and case.mesh.requests != case.direct.requests
     return case.script.ending == scripts.EARLY and has_run and (case.differs_only_in("requests") or is_lost)
 
