@@ -245,7 +245,7 @@ class Contender:
     def _run_program(self, session: str) -> None:
         style = self._style
         watches_key = self._lock.limit > 1 or style.route in ("key", "prefix")
-        program = Program(self._client, session, self._created_at, watches_key)
+        program = Program(self._client, session, self._created_at, watches_key, has_retries=style.retries > 0)
         self._world.count("lock client", f"{style.route if self._lock.limit == 1 else 'semaphore'} watch")
         self._lock.start(program, str(style))
         if loss := self._monitor(program, kernel.now + self._rng.choice(self._lock.durations_s)):

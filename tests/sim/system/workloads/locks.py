@@ -12,7 +12,7 @@ from tests.sim.system.client import Client
 from tests.sim.system.hosts import Host
 from tests.sim.system.kernel.scheduler import kernel
 from tests.sim.system.world import Hold, World
-from tests.torture.promises import Promise
+from tests.torture.promises import CURRENT_S, Promise
 
 #: For how long after its cause an event can still cost a holder its lock, with default settings.
 AFTERMATH_S = 45.0
@@ -27,6 +27,7 @@ class Program:
     session_created_at: float
     #: False if its client watches only the session.
     watches_key: bool
+    has_retries: bool
     began: float = field(default_factory=lambda: kernel.now)
     #: Why the servers say that its session has lost the lock, once a later holder has asked.
     reason: str | None = None
@@ -78,6 +79,8 @@ class Lock:
         world.count("progress", "lost locks")
         world.note(f"{program.host} has lost {self.prefix}: {loss}")
         since = max(program.session_created_at, kernel.now - AFTERMATH_S)
+        if not program.has_retries:  # its loss is one failed read, and is judged like any other
+            since = min(since, kernel.now - CURRENT_S)
         hosts = [program.host, *(world.servers(self.site) if program.host.site != self.site else ())]
         if program.session not in self.unrenewed and all(world.is_spared(host, since) for host in hosts):
             names = (self.key_of(program.session), program.session)
