@@ -144,6 +144,7 @@ class Unit:
             kernel.after(left_s, self._limit_store, self._inactive_since)
 
     def _deactivate(self) -> None:
+        self._watchdog_at = math.inf
         if self._inactive_since is None:
             self._inactive_since = kernel.now
 
@@ -158,7 +159,7 @@ class Unit:
         if "WATCHDOG_USEC" in fields:
             self._watchdog_s = int(fields["WATCHDOG_USEC"]) / 1e6
         if fields.keys() & {"READY", "WATCHDOG", "WATCHDOG_USEC"}:
-            self._watchdog_at = kernel.now + self._watchdog_s if self.is_ready else math.inf
+            self._watchdog_at = kernel.now + self._watchdog_s if self.is_active else math.inf
         if "FDNAME" in fields and (previous := self._stored.pop(fields["FDNAME"], None)):
             previous.release()
         if "FDSTORE" in fields:
