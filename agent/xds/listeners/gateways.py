@@ -30,7 +30,7 @@ from rostra.agent.xds.shapes import (
     some,
 )
 from rostra.agent.xds.traffic import Inbound, Outbound
-from rostra.agent.xds.upstreams import routes
+from rostra.agent.xds.upstreams import connection_limit, routes
 from rostra.agent.xds.upstreams.routes import Leg, Step
 from rostra.connect_proxy.snapshot import Address
 from rostra.mesh import expressions, gateways
@@ -81,7 +81,7 @@ def add_ingress(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], up
             services = dict.fromkeys(fitting, services["*"]) | services
         found = [(upstreams[name], one) for name, one in services.items() if _speaks(upstreams, name, protocol)]
         if protocol == "tcp":
-            filters = [routes.of_connections(compiled, outbound) for outbound, _ in found]
+            filters = [one for outbound, _ in found for one in connection_limit.tcp_filters(compiled, outbound)]
         else:
             filters = [_of_requests(compiled, own, listener, _ingress_hosts(compiled, listener, found))]
         general = entry.get("TLS", {})
@@ -203,7 +203,7 @@ def add_api(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], upstre
             for lists in _networks(route for _, route in bound[:1]):
                 refusing_chains += client_networks.refusing_chains(compiled.own, lists)
             name = target.get("Name", "").lower()
-            filters = [routes.of_connections(compiled, upstreams[name])] if _speaks(upstreams, name, "tcp") else []
+            filters = connection_limit.tcp_filters(compiled, upstreams[name]) if _speaks(upstreams, name, "tcp") else []
         else:
             rules = list(_bound_rules(bound, upstreams, guards))
             providers = jwt.providers_in(own.entries)
