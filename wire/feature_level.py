@@ -82,6 +82,11 @@ from typing import Any, NamedTuple
 #:    `check_revocations` and `revoked` in the RPC methods of a restore.
 #:    The health guard is off without stored settings. The query `intention.of-caller`.
 #:    The default policies in a server's hello, and `ca_proof` in a newcomer's.
+#:    `RouteDefaults` of proxy-defaults and service-defaults.
+#:    `CORS`, `ClientNetworks`, `MaxRequestBytes` and `Compress` in routes. An older agent gets the restricted rules
+#:    without their services.
+#:    The command `lock.take-all`, and the `semaphore` of a closed lock. Closed locks have a longer time.
+#:    A restore, an undo or a write of a semaphore gives a closed lock or slot to nobody.
 LEVEL = 12
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2

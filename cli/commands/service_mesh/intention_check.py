@@ -12,6 +12,7 @@ from rostra.cli import findings
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared import host_denies
+from rostra.cli.commands.shared.intention_context import DECIDING_KINDS, default_allows, federated_origins
 from rostra.cli.entry_changes import OWNERSHIP, applied, owner_for
 from rostra.cli.entry_denies import Entries, Setting
 from rostra.cli.entry_files import (
@@ -43,7 +44,7 @@ WITHOUT_SERVERS = (
     "without servers, `rostra mesh check SRC DST` on a host of SRC tests the call,"
     " and `rostra recover report` on a host of DST lists the intentions that it applies"
 )
-_DECIDING_KINDS = (INTENTIONS, "service-defaults", GLOBAL[0])
+
 _STRICTER = "stricter"
 
 # -- explain ----------------------------------------------------------------------------------------------------------
@@ -141,18 +142,6 @@ def _local_denies(intentions: list[Json] | None) -> dict[tuple[str, str], str]:
     }
 
 
-def federated_origins(client: Client) -> dict[str, Origin]:
-    """Return the other datacenters of the federation, as `Policy` takes them. The agent lists its own first."""
-    return {name: Origin(name) for name in client.get(path("catalog", "datacenters"))[1:]}
-
-
-def default_allows(client: Client) -> bool:
-    answer = client.request("GET", path("config", INTENTIONS, ANY))
-    if "X-Rostra-Default-Intention" not in answer.headers:
-        raise Failed(f"{client.address} does not report its default intention policy: {answer.text[:200]}")
-    return answer.headers["X-Rostra-Default-Intention"] == "allow"
-
-
 # -- lint and plan ----------------------------------------------------------------------------------------------------
 
 
@@ -176,7 +165,7 @@ def _lint(call: Call) -> int:
 
 def _lint_cluster(call: Call) -> int:
     with failing("Error reading the entries of the cluster"):
-        entries, _ = read_cluster(call.client, _DECIDING_KINDS)
+        entries, _ = read_cluster(call.client, DECIDING_KINDS)
         default_allow = call["default"] == "allow" if call["default"] else default_allows(call.client)
         origins = federated_origins(call.client)
     if call.client.was_filtered:
@@ -191,12 +180,6 @@ def _lint_cluster(call: Call) -> int:
     for one in stricter_results(entries, default_allow, origins):
         found.append(Finding(_STRICTER, one.message, title(entries[one.key]), NOTE))
     return report(found, call["format"], "rostra intention lint", f"No findings in {len(stored)} entries")
-
-
-def stricter_in_cluster(client: Client) -> Iterator[str]:
-    """Yield a line for each stored intention that denies requests which 0.7 allows. Raises Failed."""
-    entries, _ = read_cluster(client, _DECIDING_KINDS)
-    return (one.message for one in stricter_results(entries, default_allows(client), federated_origins(client)))
 
 
 def _plan(call: Call) -> int:
@@ -215,7 +198,7 @@ def _plan(call: Call) -> int:
         after = _applied(call, files, before, Setting(default_allow))
     else:
         with failing("Error reading the entries of the cluster"):
-            before, _ = read_cluster(call.client, _DECIDING_KINDS)
+            before, _ = read_cluster(call.client, DECIDING_KINDS)
             default_allow = default_allow if call["default"] else default_allows(call.client)
             denies = _local_denies(call.client.get(path("connect", "intentions")))
             origins = federated_origins(call.client)

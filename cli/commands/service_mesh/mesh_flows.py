@@ -15,7 +15,7 @@ from urllib.parse import quote
 from rostra.acl.intention import split_source
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands.service_mesh.intention_check import default_allows, federated_origins
+from rostra.cli.commands.shared.intention_context import default_allows, federated_origins
 from rostra.cli.entry_files import in_cluster, read_cluster, read_files
 from rostra.cli.errors import Failed, UsageError, failing_on_os_error
 from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say, warn

@@ -20,7 +20,7 @@ from rostra.cli.api import ApiError, Client, path
 from rostra.cli.commands.shared.local_agent import load_tokens
 from rostra.cli.errors import Failed
 from rostra.runtime.clients.client_settings import choose_token
-from rostra.runtime.parsing.inputs import InputError
+from rostra.runtime.parsing.inputs import InputError, read_text
 
 if TYPE_CHECKING:
     from rostra.agent.config import Config
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 SINCE = (0, 8)
 GUARD_OFF_LEVEL = 12
 ANSWER_S = 2.0
+UNIT = "/etc/systemd/system/rostra.service"
+_UNIT_CHARS_MAX = 1 << 16
 #: The limit on the changes of one kind that are listed.
 LISTED_MAX = 10
 POLICIES_MAX = 500
@@ -82,10 +84,13 @@ def stored_without_effect(config: Config, token: str = "") -> list[str]:
 
 
 def _still_to_come(client: Client, config: Config) -> Iterator[str]:
-    """Yield the changes that reach an upgraded host only with the last server, or with the feature level."""
+    """Yield the changes that reach an upgraded host only with the last server, the feature level or a new unit."""
     from rostra.agent.config.access import under_policy
     from rostra.runtime.storage.stored_policy import read_policy
 
+    with suppress(OSError, InputError):
+        if "ExecStopPost=" in (unit := read_text(UNIT, _UNIT_CHARS_MAX)) and "timeout 20" in unit:
+            yield f"{UNIT} lets lock holders wait too long for a restart: copy ExecStopPost= from the manual's unit"
     with suppress(Failed):
         if config.server and client.get(path("rostra", "features"))["Level"] < GUARD_OFF_LEVEL:
             yield from _of_guard(client, config)
@@ -126,6 +131,8 @@ def _subjects(config: Config) -> _Subjects:
         "the health guard": _of_guard,
         "configuration entries": _of_ineffective_entries,
         "the entries' owners": _of_owners,
+        "timeouts and failover": _of_traffic,
+        "intentions for requests": _of_permissions,
         "ACL policies": _of_policies,
         "auth methods": _of_auth_methods,
         "prepared queries": _of_queries,
@@ -264,6 +271,30 @@ def _of_owners(client: Client, config: Config) -> Iterator[str]:
             yield f"`config apply -prune` will need -owner to delete the entries of the owner {owner!r}"
         if owner and shown["Kind"] == "service-intentions" and _lacks_record_of_denies(shown):
             yield f"the intentions of {shown['Name']}: apply them once unchanged, or their owner cannot end its denies"
+
+
+def _of_traffic(client: Client, config: Config) -> Iterator[str]:
+    entries = list(_entries(client))
+    protocols = {one.get("Protocol") or (one.get("Config") or {}).get("protocol") for one in entries}
+    if protocols & {"http", "http2", "grpc"}:
+        yield (
+            "HTTP requests will have no default timeout, and their paths will stay as they are unless a rule reads"
+            " them. To keep a timeout, set RouteDefaults in proxy-defaults when the feature level has risen"
+        )
+    for resolver in (one for one in entries if one["Kind"] == "service-resolver" and one.get("Failover")):
+        yield (
+            f"the failover of {resolver['Name']} will follow health checks also behind a terminating gateway, and"
+            " its targets will share their callers' limits. A 500 will cause none without a PassiveHealthCheck"
+        )
+
+
+def _of_permissions(client: Client, config: Config) -> Iterator[str]:
+    from rostra.cli.commands.shared.intention_context import DECIDING_KINDS, default_allows, federated_origins
+    from rostra.cli.entry_files import read_cluster
+    from rostra.mesh.stricter_results import stricter_results
+
+    entries, _ = read_cluster(client, DECIDING_KINDS)
+    return (one.message for one in stricter_results(entries, default_allows(client), federated_origins(client)))
 
 
 def _entries(client: Client) -> Iterator[dict[str, Any]]:

@@ -55,6 +55,12 @@ def test_each_host_is_told_its_changes_until_it_has_restarted(processes):
     ).json()
     gateway = {"Kind": "terminating-gateway", "Name": "exit", "Services": [{"Name": "db", "SNI": "db.example"}]}
     put(server, "config", gateway | {"Meta": {"rostra-owner": "mesh"}})
+    put(server, "config", {"Kind": "service-defaults", "Name": "shop", "Protocol": "http"})
+    put(server, "config", {"Kind": "service-resolver", "Name": "shop", "Failover": {"*": {"Service": "spare"}}})
+    source = {"Name": "web", "Permissions": [{"Action": "deny", "HTTP": {"PathExact": "/secret"}}]}
+    source["Permissions"].append({"Action": "allow", "HTTP": {"PathPrefix": "/"}})
+    put(server, "config", {"Kind": "service-intentions", "Name": "shop", "Sources": [source]})
+    says("s1", "no default timeout", "the failover of shop", "web => shop")
     says("s1", "flap damping", "health guard", "policy typo", "query q", "CAFile", "owner 'mesh'")
     put(bare, "agent/check/register", {"Name": "job", "Args": ["true"], "Interval": "1h"})
     says("bare", "will ask for tokens too", "SERVFAIL", "script check job will be critical")
