@@ -55,7 +55,8 @@ def test_each_host_is_told_its_changes_until_it_has_restarted(processes):
     ).json()
     gateway = {"Kind": "terminating-gateway", "Name": "exit", "Services": [{"Name": "db", "SNI": "db.example"}]}
     put(server, "config", gateway | {"Meta": {"rostra-owner": "mesh"}})
-    put(server, "config", {"Kind": "service-defaults", "Name": "shop", "Protocol": "http"})
+    for name in ("shop", "spare"):
+        put(server, "config", {"Kind": "service-defaults", "Name": name, "Protocol": "http"})
     put(server, "config", {"Kind": "service-resolver", "Name": "shop", "Failover": {"*": {"Service": "spare"}}})
     source = {"Name": "web", "Permissions": [{"Action": "deny", "HTTP": {"PathExact": "/secret"}}]}
     source["Permissions"].append({"Action": "allow", "HTTP": {"PathPrefix": "/"}})
