@@ -229,6 +229,8 @@ class LockClients:
         if lease is None or lease.results is not results:
             self._remote = {name: old for name, old in self._remote.items() if self._results_of(name) is old.results}
             lease = self._remote[datacenter] = self._new_lease(results, was_granted=True)
+            if self._may_be_inherited(lease):  # it expires soon after its creation, unless a barrier is answered
+                lease.keep()
         return lease
 
     def _new_lease(self, results: Results, *, was_granted: bool) -> Lease:

@@ -322,6 +322,16 @@ async def test_new_agent_fails_requests_for_another_datacenter_promptly(host: Ho
     assert has_failed(request)
 
 
+async def test_new_agent_serves_another_datacenter_after_an_earlier_quick_request(host: Host) -> None:
+    await host.clients.serve(Request("GET", "/v1/kv/a?consistent&dc=dc2", {}), AsyncMock())
+    await host.wait(2 * FIRST_CONTACT_S)
+
+    request = await host.block(GetKey("app/a"), "dc2")
+    await host.wait(2 * FIRST_CONTACT_S)
+
+    assert not request.done()
+
+
 async def test_new_agent_without_a_lease_lets_no_holder_wait_for_another_restart(new_host: Host, monkeypatch) -> None:
     monkeypatch.setattr(stored_sockets, "left_s", lambda: RESTART_S)
     new_host.home.hang()
