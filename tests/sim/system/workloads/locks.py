@@ -31,6 +31,8 @@ class Program:
     began: float = field(default_factory=lambda: kernel.now)
     #: Why the servers say that its session has lost the lock, once a later holder has asked.
     reason: str | None = None
+    #: Whether its session has been seen to exist after a later holder had started.
+    has_lost_only_key: bool = False
 
     def __post_init__(self) -> None:
         self.host: Host = self.client.host
@@ -115,8 +117,10 @@ class Lock:
         is_given_up = "released" in program.reason or "deleted" in program.reason
         if was_key_touched and (is_given_up or not program.reason):
             return "another client released or deleted the lock"
-        if not program.watches_key and (was_key_touched or was_restored) and self._has_session(program):
-            return "the holder watches only its session, which still exists"
+        if not program.watches_key and (was_key_touched or was_restored):
+            program.has_lost_only_key = program.has_lost_only_key or self._has_session(program)
+            if program.has_lost_only_key or "recovered or rebuilt" in program.reason:
+                return "the holder watches only its session, which has outlasted its hold"
         if program.host.site != self.site and "serfHealth" in program.reason:
             return "the session's node is not the holder's"
         return ""
