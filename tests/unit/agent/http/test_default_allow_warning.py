@@ -16,10 +16,12 @@ async def test_writing_permissions_that_only_allow_warns_under_default_allow(ser
         return [text for text in json.loads(reply.headers["X-Rostra-Warnings"] or "[]") if "default policy" in text]
 
     health = permission("allow", PathExact="/health")
-    assert [await warnings(one) for one in (all_http(), intentions("*", any="deny"))] == [[], []]
+    assert [await warnings(one) for one in (all_http(), intentions("*", any="allow"))] == [[], []]
     assert await warnings(intentions("api", web=[health])) == [
         "service-intentions/api: Sources[0].Permissions: the default policy is allow, so a request that matches no "
-        "permission is allowed (* => * (deny) does not apply to it): "
+        "permission is allowed: "
         'end the list with { Action = "deny", HTTP = { PathPrefix = "/" } }'
     ]
     assert await warnings(intentions("api", web=[health, permission("deny", PathPrefix="/")])) == []
+    await warnings(intentions("*", any="deny"))
+    assert await warnings(intentions("api", web=[health])) == []
