@@ -66,18 +66,24 @@ class Descendants:
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(target, number)
 
-    def end(self, report: Callable[[str], None]) -> None:
-        """Send SIGTERM, and SIGKILL after the grace period. Return when all members have exited, however late."""
+    def end(self, report: Callable[[str], None]) -> bool:
+        """Send SIGTERM, and SIGKILL after the grace period. Return whether all members exited before that.
+
+        This returns only when they have exited, however late.
+        """
         self.send(signal.SIGTERM)
         self.send(signal.SIGCONT)
         wait_s = GRACE_S
         kills = 0
         while not self._exit_within(wait_s):
-            if kills == 2:  # the second caught any process that was forked during the first
+            if not kills:
+                report(f"Killing {self.named()} after the grace period of {GRACE_S:g} s")
+            elif kills == 2:  # the second caught any process that was forked during the first
                 report(f"Cannot end {self.named()}: it belongs to another user, or hangs in the kernel. Waiting for it")
             self.send(signal.SIGKILL)
             kills += 1
             wait_s = _KILL_S
+        return not kills
 
     def named(self) -> str:
         """Return the first members' PIDs and names."""

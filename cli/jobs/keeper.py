@@ -91,7 +91,8 @@ def _keep(socket: int, argv: list[str], *, has_group: bool, waits_for_background
         reason = _wait(socket, descendants, float(until), waits_for_background)
         if reason is not None:
             send(socket, STOPPING, reason)
-            descendants.end(lambda line: send(socket, NOTE, line))
+            if not descendants.end(lambda line: send(socket, NOTE, line)):
+                descendants.status = -int(signal.SIGKILL)
     send(socket, STATUS, descendants.status)
     os._exit(0)  # `program` has been reaped behind its back, of which its finalizer would warn
 

@@ -84,6 +84,14 @@ def test_lost_lock_kills_a_wrapped_program_that_does_not_stop(holder, agent):
     assert gone([held.pid])
 
 
+@pytest.mark.long
+def test_program_that_needed_sigkill_is_no_success(holder):
+    held = holder(*WRAPPERS["shell"])
+    held.lock.send(signal.SIGTERM)
+    assert held.lock.wait(20) == 2
+    assert f"{held.pid} (sh)" in held.lock.log
+
+
 def test_lock_waits_for_a_background_process_and_does_not_signal_it(holder):
     held = holder(*WRAPPERS["double fork"])
     eventually("lock names it", lambda: f"{held.pid} (sh)" in held.lock.log)
