@@ -89,7 +89,7 @@ class Semaphore:
         self.limit = limit
         self.key = below(prefix, ".lock")
         self._prefix = below(prefix, "")
-        _put(client, self._prefix + session.id, b"", acquire=session.id, flags=SEMAPHORE_FLAGS)
+        self._contend()
 
     def read(self, index: int, wait_s: float, **how: str) -> tuple[list[KvEntry], int]:
         """Return the entries under the prefix and their index, blocking like `Lock.read`."""
@@ -99,6 +99,9 @@ class Semaphore:
         return self.session.id in self._holders(rows)
 
     def take(self, rows: list[KvEntry]) -> bool | None:
+        if self.session.id not in _sessions(rows):  # it was refused, or a restore has removed it
+            self.retry_s = Semaphore.retry_s if self._contend() else Lock.retry_s
+            return False
         holders = self._holders(rows)
         return None if len(holders) >= self.limit else self._write(rows, {*holders, self.session.id})
 
@@ -114,6 +117,9 @@ class Semaphore:
         rows, _ = self.read(0, 0)
         lock = _row(rows, self.key)
         return lock is None or (not _sessions(rows) and _delete(self.client, lock))
+
+    def _contend(self) -> bool:
+        return _put(self.client, self._prefix + self.session.id, b"", acquire=self.session.id, flags=SEMAPHORE_FLAGS)
 
     def _holders(self, rows: list[KvEntry]) -> set[str]:
         """Return the live holders' session IDs. Raises Failed if the key is not a semaphore, or has another limit."""

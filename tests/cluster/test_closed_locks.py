@@ -13,6 +13,7 @@ from rostra.server.state.engine.rows import KVRow, read_row
 from rostra.server.state.key_value.kv import GetKey, SetKey
 from rostra.server.state.key_value.session import CreateSession, DestroySession
 from rostra.server.wiring.server import Server
+from rostra.wire.conventions.semaphore import SEMAPHORE_FLAGS
 from rostra.wire.feature_level import LEVEL
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -77,7 +78,11 @@ async def test_recovery_closes_all_locks_and_shows_no_holder_of_the_older_state(
         node = (await cluster.leading()).node
         assert await node.own_write(SetKey("free", b"", acquire="holder")) is False
         assert await node.own_write(SetKey("held", b"new", acquire="holder")) is False
+        assert await node.own_write(SetKey("pool/holder", b"", SEMAPHORE_FLAGS, acquire="holder")) is True
+        slot = SetKey("pool/.lock", b'{"Limit": 2, "Holders": {"holder": true}}', SEMAPHORE_FLAGS, cas=0)
+        assert await node.own_write(slot) is False
         node.lock_timers.open("")
+        assert await node.own_write(slot) is True
         assert await node.own_write(SetKey("free", b"", acquire="holder")) is True
 
 

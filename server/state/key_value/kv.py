@@ -31,6 +31,8 @@ from rostra.server.state.engine.signals import Listing
 from rostra.server.state.engine.transaction import Leader, Tables, Tx, UnfilteredQuery, View
 from rostra.server.state.engine.watch_keys import after_prefix, directory_of, parent_directories
 from rostra.server.state.key_value.lock import (
+    ALL_KEYS,
+    CLOSED_SLOTS_LEVEL,
     DELETED,
     RELEASED,
     Ending,
@@ -40,7 +42,8 @@ from rostra.server.state.key_value.lock import (
     session_of,
     takes_closed_slot,
 )
-from rostra.server.state.key_value.semaphore import has_semaphore_name
+from rostra.server.state.key_value.semaphore import begins_to_contend, has_semaphore_name
+from rostra.wire.conventions.semaphore import SEMAPHORE_FLAGS
 from rostra.wire.errors import BadRequest
 
 FLAGS_MAX = (1 << 64) - 1
@@ -72,12 +75,25 @@ class SetKey(Struct, frozen=True):
         That command still goes through the Raft log, so that a retry gets the same result. Before a write of a
         semaphore, open the slots whose closed time has passed.
         """
+        if self._only_queues(leader.tables):
+            return self
         if self.acquire:
             return delayed(self.key) if leader.is_lock_delayed(self.key) else self
         if self.cas is not None and has_semaphore_name(self.key) and not may_gain_holder(leader.tables, self.key):
             for key in (self.key, *leader.tables.closed_slots.get(self.key, ())):
                 leader.is_lock_delayed(key)
         return self
+
+    def _only_queues(self, tables: Tables) -> bool:
+        """Return whether this joins a semaphore's contenders while all locks are closed. Clients do not retry that."""
+        closed = tables.closed_locks.rows
+        return (
+            self.flags == SEMAPHORE_FLAGS
+            and tables.level >= CLOSED_SLOTS_LEVEL
+            and ALL_KEYS in closed
+            and self.key not in closed
+            and begins_to_contend(tables, self.key, self.acquire or "")
+        )
 
     def apply(self, tx: Tx) -> bool:
         """Return True if written, or False if the compare-and-set or the lock operation fails."""
@@ -97,7 +113,8 @@ class SetKey(Struct, frozen=True):
             if session and session != self.acquire:
                 return False
             if not session:
-                if not may_gain_holder(tx.tables, self.key):  # the loss was still in the Raft log at `before_log`
+                # The loss may still have been in the Raft log at `before_log`.
+                if not may_gain_holder(tx.tables, self.key) and not self._only_queues(tx.tables):
                     return False
                 # A fencing token: higher than any that this key had before a restore.
                 session = self.acquire

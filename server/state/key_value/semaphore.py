@@ -64,6 +64,12 @@ def only_contends(tables: Lookups, key: str, session_id: str) -> bool:
     return holders is not None and session_id not in holders
 
 
+def begins_to_contend(tables: Lookups, key: str, session_id: str) -> bool:
+    """Return whether `key` is a contender key whose acquisition gives its session no slot."""
+    beside = _beside(key, session_id)
+    return bool(beside) and session_id not in (listed_holders(tables, beside) or ())
+
+
 def has_holders(tables: Lookups, key: str) -> bool:
     """Return whether a session has a slot of the semaphore `key`."""
     prefix = key.removesuffix(NAME)

@@ -15,7 +15,7 @@ import pytest
 
 from rostra.cli.jobs.mutex import LOCK_FLAGS, SEMAPHORE_FLAGS
 from rostra.server.state.key_value.kv import ListKeys, SetKey
-from rostra.server.state.key_value.lock import CloseAllLocks
+from rostra.server.state.key_value.lock import CloseAllLocks, OpenLocks
 from rostra.server.state.key_value.session import DestroySession, Sessions
 from rostra.server.state.membership.cluster import RaiseLevel
 from rostra.wire.feature_level import LEVEL
@@ -62,9 +62,9 @@ class Locks:
 
 
 @pytest.fixture
-async def locks(rostra_process: Any) -> AsyncIterator[Locks]:
+async def locks(request: pytest.FixtureRequest, rostra_process: Any) -> AsyncIterator[Locks]:
     api = await make_api()
-    api.servers.apply(RaiseLevel(LEVEL))
+    api.servers.apply(RaiseLevel(getattr(request, "param", LEVEL)))
     locks = Locks(api, rostra_process)
     yield locks
     for process in locks.processes:
@@ -236,6 +236,19 @@ async def test_verbose_contender_is_told_once_that_the_lock_is_closed(locks: Loc
     assert status == 1
     assert out.endswith(WAITS.decode())
     assert err.count("the lock is closed for another 18s") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("locks", [11, LEVEL], indirect=True)
+async def test_semaphore_waits_while_all_locks_are_closed(locks: Locks) -> None:
+    servers = locks.api.servers
+    servers.apply(CloseAllLocks(18_000))
+    closed_at = servers.store.index
+    process = await locks.started("-verbose", "-n=2", "x", "echo ran", until=WAITS)
+    servers.apply(OpenLocks((("", closed_at),)))
+    status, out, _ = await locks.ended(process)
+    assert status == 0
+    assert "ran" in out
 
 
 def test_the_example_of_fencing_in_the_docs_refuses_an_older_holder(tmp_path: Path) -> None:
