@@ -28,6 +28,7 @@ from rostra.mesh.support import (
     no_effect,
     protective,
 )
+from rostra.wire.values.durations import format_duration
 
 _EXPOSED = Table(
     Subfield("ListenerPort", PORT, "Port on which the path is served without TLS."),
@@ -95,9 +96,22 @@ _OF_PROXIES = (
     ),
     ENVOY_EXTENSIONS,
 )
+_TIMEOUT_NS_MIN = 1_000_000
+
+
+def _long_enough(defaults: Json) -> Iterator[str]:
+    for field in parts.TIMEOUTS:
+        if 0 < (ns := defaults.get(field.name, 0)) < _TIMEOUT_NS_MIN:
+            yield (
+                f"{field.name}: {format_duration(ns)} is below 1ms;"
+                ' a number means nanoseconds, so write a unit, as in "15s"'
+            )
+
+
 _ROUTE_DEFAULTS = Table(
     *parts.TIMEOUTS,
     *(field for field in parts.RETRIES if field.name != "PerTryTimeout"),
+    rule=_long_enough,
     unsupported={"PerTryTimeout": "set it on a route, beside that route's RequestTimeout"},
     title="Route defaults",
 )

@@ -38,6 +38,8 @@ def test_route_defaults_need_feature_level_12(kind: str, name: str) -> None:
     [
         ({"PerTryTimeout": "1s"}, "set it on a route"),
         ({"RequestTimeot": "1s"}, "RequestTimeout"),
+        ({"RequestTimeout": 15}, "RequestTimeout: 15ns is below 1ms; a number means nanoseconds, so write a unit"),
+        ({"IdleTimeout": "999us"}, "is below 1ms"),
         ({"RetryOn": ["always"]}, "invalid retry condition"),
     ],
 )
@@ -84,3 +86,9 @@ def test_redirected_request_has_the_defaults_of_its_final_service() -> None:
     other = entry("service-defaults", "db", RouteDefaults={"IdleTimeout": "2s"})
     resolver, _ = resolver_of(all_http(), own, other, entry("service-resolver", "api", Redirect={"Service": "db"}))
     assert resolver["RouteDefaults"] == other["RouteDefaults"]
+
+
+@pytest.mark.parametrize("timeout", ["1ms", 0, -1, 15_000_000_000])
+def test_route_defaults_accept_a_millisecond_and_no_timeout(timeout: str | int) -> None:
+    _, errors = decode({"Kind": "proxy-defaults", "Name": "global", "RouteDefaults": {"RequestTimeout": timeout}})
+    assert not errors
