@@ -13,5 +13,6 @@ identity.py           parses and formats SPIFFE identities
 intention.py          decides by intentions whether a service may connect to another
 permission.py         the same for one HTTP request: paths, methods, headers, claims
 equivalents.py        the requests that servers treat as the same, which a deny covers
+ambiguous_paths.py    the paths that cannot be compared with a rule
 headers.py            header matchers, including repeated headers
 """

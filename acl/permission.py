@@ -6,7 +6,7 @@ cancels no deny of lower precedence: see `with_fallback`.
 
 Applications interpret `//`, `..`, `%2F` and `;` differently, so a request is allowed only if every possible
 interpretation ("reading") of its path is allowed. `headers.py` does the same for repeated headers. A deny also covers
-the requests that `equivalents.py` defines.
+the requests that `equivalents.py` defines. Like Envoy, it refuses the paths of `ambiguous_paths.py`.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
 from rostra.acl import claims
+from rostra.acl.ambiguous_paths import ANY_PATH, ODD, ODD_OR_ENCODED, is_among
 from rostra.acl.equivalents import denied_expression, denied_methods, is_denied_path
 from rostra.acl.headers import VALUES_MAX, canonical_name, compared_names, header_matches, values_of
 from rostra.acl.intention import HERE, Origin, decide
 from rostra.wire.errors import BadRequest
-from rostra.wire.values.pattern import derived_pattern, whole_pattern
+from rostra.wire.values.pattern import derived_pattern, literal_prefix, whole_pattern
 
 Json = dict[str, Any]
 
@@ -163,32 +164,36 @@ def decide_request(
     is_read = any(reads_path(one["HTTP"]) for one in winner.all_permissions) or not request.path.startswith("/")
     try:
         paths = readings(request.path) if is_read else [request.path.partition("?")[0]]
-        verdicts = [_of_path(winner, request._replace(path=path), default_allow) for path in paths]
+        received = _as_received(request.path) if is_read else ""
+        verdicts = [_of_path(winner, request._replace(path=path), received, default_allow) for path in paths]
     except BadRequest as error:
         return Verdict(False, winner, refusal=error.message)
     return next((verdict for verdict in verdicts if not verdict.allowed), verdicts[0])
 
 
-def _of_path(winner: HttpIntention, request: HttpRequest, default_allow: bool) -> Verdict:
+def _of_path(winner: HttpIntention, request: HttpRequest, received: str, default_allow: bool) -> Verdict:
+    """Decide about a request whose path is one reading. `received` is the path that the application would get."""
+    if any(reads_path(one["HTTP"]) for one in winner.permissions) and is_among(ANY_PATH, received):
+        return Verdict(False, winner, refusal="the path is ambiguous: it has a hidden .. segment or double encoding")
     for name in compared_names(winner.permissions):
         if len(values_of(name, _lines(request, name))[1]) > VALUES_MAX:
             return Verdict(False, winner, refusal=f"the header {name} has more than {VALUES_MAX} different values")
     passed: list[str] = []
     for permission in winner.permissions:
-        if not (why := _mismatch(permission, request)):
+        if not (why := _mismatch(permission, request, received)):
             return Verdict(permission["Action"] == "allow", winner, request.path, tuple(passed))
         passed.append(why)
     if winner.fallback is None:
         return Verdict(default_allow, winner, request.path, tuple(passed))
-    lower = _of_path(winner.fallback, request, default_allow and bool(winner.fallback.permissions))
+    lower = _of_path(winner.fallback, request, received, default_allow and bool(winner.fallback.permissions))
     return Verdict(lower.allowed, winner, request.path, tuple(passed), lower.refusal, lower)
 
 
-def _mismatch(permission: Json, request: HttpRequest) -> str:
+def _mismatch(permission: Json, request: HttpRequest, received: str) -> str:
     """Return why a permission does not match the request, or "" if it does."""
     match = permission["HTTP"]
     is_deny = permission["Action"] == "deny"
-    if why := _path_mismatch(match, request.path, is_deny):
+    if why := _path_mismatch(match, request.path, received, is_deny):
         return why
     methods = denied_methods(match.get("Methods", ())) if is_deny else match.get("Methods", ())
     if methods and request.method.upper() not in methods:
@@ -200,8 +205,13 @@ def _mismatch(permission: Json, request: HttpRequest) -> str:
     return _token_lacks(permission["JWT"], request) if "JWT" in permission else ""
 
 
-def _path_mismatch(match: Json, path: str, is_deny: bool) -> str:
+def _path_mismatch(match: Json, path: str, received: str, is_deny: bool) -> str:
     if expression := match.get("PathRegex"):
+        if not is_deny and is_among(ODD, received):
+            return f"the path is ambiguous, so it may not match {expression}"
+        is_unsure = is_deny and is_among(ODD_OR_ENCODED, received)
+        if is_unsure and is_denied_path(path, plain_path(literal_prefix(expression)), is_prefix=True):
+            return ""
         matches = derived_pattern(denied_expression(expression)) if is_deny else whole_pattern(expression)
         # A regular expression may expect escapes, and its `.` matches no line break.
         return (
@@ -270,6 +280,18 @@ def readings(target: str) -> list[str]:
             raise BadRequest("the path is ambiguous: it has too many possible interpretations")
     usual = _without_dots(plain_path(path))
     return [usual, *sorted(set(map(plain_path, forms)) - {usual})]
+
+
+def _as_received(target: str) -> str:
+    """Return the path of a request target as Envoy normalizes it for the application."""
+
+    def if_needless(escape: re.Match[str]) -> str:
+        char = chr(int(escape[1], 16))
+        return char if char.isascii() and (char.isalnum() or char in "-._~") else escape[0]
+
+    path = re.sub("%([0-9a-fA-F]{2})", if_needless, target.partition("?")[0]).replace("\\", "/")
+    path = _without_dots(re.sub(r"(/\.\.?);[^/]*", r"\1", path))
+    return quote(path, "%/:@!$&'()*+,;=[]#", errors="replace")
 
 
 def _without_dots(path: str) -> str:

@@ -99,18 +99,6 @@ def widened(expression: str) -> str:
     return "" if error_in(found) else found
 
 
-def literal_prefix(expression: str) -> str:
-    """Return a literal prefix of all paths that the expression matches, which may be empty."""
-    depth = 0
-    for token in TOKEN.finditer(expression):
-        depth += token[0].startswith("(") - (token[0] == ")")
-        if token[0] == "|" and depth <= 0:
-            return ""
-    # Flags and an empty quotation are no operands, so a repetition after them applies to the character before them.
-    plain = re.match(r"\^?((?:[\w/-](?!(?:\(\?[\w-]*\)|\\Q\\E)*[*?{]))*)", expression)
-    return plain[1] if plain else ""
-
-
 def _is_unicode_only(token: str) -> bool:
     """Return whether this token of a valid expression is an error in Latin-1 mode."""
     if token.startswith("(?"):

@@ -14,9 +14,9 @@ from rostra.acl.headers import canonical_name, compares_values, covers_head, lis
 from rostra.acl.intention import ANY, Origin, qualified, spelled
 from rostra.acl.permission import HttpIntention, plain_path, reads_path
 from rostra.mesh.entries import INTENTIONS, EntryKey
-from rostra.mesh.expressions import literal_prefix
 from rostra.mesh.fields import Json, Path
 from rostra.mesh.plan import Policy
+from rostra.wire.values.pattern import literal_prefix
 
 _EVERYTHING: Json = {"Action": "allow", "HTTP": {}}
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -261,16 +261,23 @@ def _may_allow(rules: _RequestRules, method: str, path: str, jwt: str) -> bool:
     """
     winner = rules.winner
     tokens = _tokens_in(jwt)
-    permissions = []
-    for one in winner.all_permissions:
-        known = one | {"HTTP": {key: test for key, test in one["HTTP"].items() if key != "Header"}}
-        if tokens is None:
-            known.pop("JWT", None)
-        if one["Action"] == "allow" or known == one:
-            permissions.append(known)
+
+    def decidable(permissions: tuple[Json, ...]) -> Iterator[Json]:
+        for one in permissions:
+            known = one | {"HTTP": {key: test for key, test in one["HTTP"].items() if key != "Header"}}
+            if tokens is None:
+                known.pop("JWT", None)
+            if one["Action"] == "allow" or known == one:
+                yield known
+
     otherwise = "allow" if rules.default_allow or not winner.permissions else "deny"
-    permissions.append({"Action": otherwise, "HTTP": {}})
-    winner = winner._replace(permissions=tuple(permissions), jwt={} if tokens is None else winner.jwt, fallback=None)
+    # The fallback stays separate, because its paths refuse no ambiguous path that the winner allows.
+    rest = (*decidable(winner.all_permissions[len(winner.permissions) :]), {"Action": otherwise, "HTTP": {}})
+    winner = winner._replace(
+        permissions=tuple(decidable(winner.permissions)) or rest,
+        jwt={} if tokens is None else winner.jwt,
+        fallback=winner._replace(permissions=rest, fallback=None),
+    )
     request = HttpRequest(method, path, dict.fromkeys(PREFLIGHT_HEADERS, ("unknown",)), tokens or {})
     return decide_request(winner.source, winner.destination, request, [winner], rules.default_allow).allowed
 

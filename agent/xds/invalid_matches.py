@@ -12,6 +12,7 @@ from rostra.agent.xds.shapes import Compiled, some
 from rostra.mesh import expressions
 from rostra.mesh.fields import Json
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
+from rostra.wire.values.pattern import literal_prefix
 
 REFUSES = Problem("the route refuses the requests that it might match", REFUSES_SOME)
 _NO_REQUEST = {"Header": ({"Name": ":method", "Present": True, "Invert": True},)}
@@ -45,7 +46,7 @@ def widened(match: Json) -> Json:
     found = dict(match)
     if (path := match.get("PathRegex")) and expressions.error_in(path):
         del found["PathRegex"]
-        found |= some(PathRegex=expressions.widened(path)) or {"PathPrefix": expressions.literal_prefix(path) or "/"}
+        found |= some(PathRegex=expressions.widened(path)) or {"PathPrefix": literal_prefix(path) or "/"}
     for name in match.keys() & {"Header", "QueryParam"}:
         found[name] = tuple(filter(None, map(_widened_test, match[name])))
     return found

@@ -29,8 +29,8 @@ from rostra.agent.xds.shapes import (
     typed,
 )
 from rostra.agent.xds.upstreams import routes
-from rostra.mesh.expressions import literal_prefix
 from rostra.mesh.fields import Json
+from rostra.wire.values.pattern import literal_prefix
 
 #: Returns why Envoy rejects a part, or "".
 Judge = Callable[[Json], str]

@@ -68,6 +68,18 @@ def may_match_path(text: str) -> bool:
     return bool(first < b"0" and last >= b"/") or bool(first <= b"*" <= last)
 
 
+def literal_prefix(expression: str) -> str:
+    """Return a literal prefix of all paths that the expression matches, which may be empty."""
+    depth = 0
+    for token in TOKEN.finditer(expression):
+        depth += token[0].startswith("(") - (token[0] == ")")
+        if token[0] == "|" and depth <= 0:
+            return ""
+    # Flags and an empty quotation are no operands, so a repetition after them applies to the character before them.
+    plain = re.match(r"\^?((?:[\w/-](?!(?:\(\?[\w-]*\)|\\Q\\E)*[*?{]))*)", expression)
+    return plain[1] if plain else ""
+
+
 def latin1_error(text: str) -> str:
     """Return why RE2 cannot compile the UTF-8 bytes of a regular expression in Latin-1 mode, or ""."""
     import re2

@@ -19,6 +19,7 @@ from itertools import groupby
 from os.path import commonprefix
 from urllib.parse import quote
 
+from rostra.acl.ambiguous_paths import ANY_PATH, CUT, DOT, ODD, ODD_OR_ENCODED, SLASH
 from rostra.acl.equivalents import cases, denied_expression, denied_methods
 from rostra.acl.headers import compared_names
 from rostra.acl.identity import ServiceIdentity
@@ -40,10 +41,10 @@ from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import Compiled, Own, extension, per_route, regex
 from rostra.agent.xds.traffic import Inbound
 from rostra.connect_proxy.snapshot import Site
-from rostra.mesh.expressions import literal_prefix
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
+from rostra.wire.values.pattern import literal_prefix
 
 ENFORCING_FILTER = "rostra.enforce"
 #: The filter that denies requests from other sites unless the routes tell sites apart.
@@ -58,16 +59,7 @@ _PAIRS_MAX = 4096
 #: Maximum total length of the names that one regular expression excludes. RE2 rejects much longer ones.
 _EXCLUDED_CHARS_MAX = 8192
 
-_SLASH = r"(?:[/\\]|%2[fF]|%5[cC])"
-_DOT = r"(?:\.|%2[eE])"
 _PARAMETERS = r"(?:(?:;|%3[bB])[^/]*)?"
-_CUT = r"(?:(?:[;#]|%3[bBfF]|%23|%00)\C*)?"
-#: Paths that some applications traverse upwards or decode twice, so that they can mean any path.
-ANY_PATH = (
-    rf"\C*{_SLASH}{_DOT}{_DOT}(?:{_SLASH}\C*|{_CUT})|\C*%(?:25[[:xdigit:]]{{2}}|(?:25)?[[:xdigit:]]?%[346])\C*|[^/]\C*"
-)
-#: Paths that have other readings, or needless percent-escapes.
-_ODD = r"\C*(?:[;#\\]|//|/\./|%(?:00|2[13-9a-fA-F]|3[0-9abdfABDF]|[46][[:xdigit:]]|[57][0-9acefACEF]))\C*|\C*/\."
 
 
 def winners(own: Own, inbound: Inbound, origin: Origin = HERE) -> dict[str, HttpIntention | None]:
@@ -215,8 +207,8 @@ def may_fit(match: Json, *, is_deny: bool = False) -> str:
     stem = _spellings(path.removesuffix("/"), True, any_case=is_deny)
     slash = _spellings("/", True)
     if "PathExact" in match:
-        return (f"{stem}(?:{slash}{_DOT}?)?" if is_deny else whole + f"{_DOT}?" * path.endswith("/")) + _CUT
-    return rf"{stem}(?:{slash}\C*|{_CUT})" if is_deny and path.endswith("/") else rf"{whole}\C*"
+        return (f"{stem}(?:{slash}{DOT}?)?" if is_deny else whole + f"{DOT}?" * path.endswith("/")) + CUT
+    return rf"{stem}(?:{slash}\C*|{CUT})" if is_deny and path.endswith("/") else rf"{whole}\C*"
 
 
 def denied_match(match: Json) -> Json:
@@ -345,12 +337,12 @@ def _denied_paths(match: Json) -> Json:
     if "PathRegex" not in match:
         return literal
     expression = spellings.in_expression(denied_expression(match["PathRegex"]))
-    return any_of([_path(expression), all_of([literal, _path(rf"{_ODD}|\C*%\C*")])])
+    return any_of([_path(expression), all_of([literal, _path(ODD_OR_ENCODED)])])
 
 
 def _allowed_paths(match: Json) -> list[Json]:
     if "PathRegex" in match:
-        return [_path(spellings.in_expression(match["PathRegex"])), negated(_path(_ODD))]
+        return [_path(spellings.in_expression(match["PathRegex"])), negated(_path(ODD))]
     path = plain_path(match.get("PathExact") or match["PathPrefix"], "surrogateescape")
     return [_path(_spellings(path, False) + r"\C*" * ("PathPrefix" in match))]
 
@@ -360,11 +352,11 @@ def _spellings(path: str, is_wide: bool, *, any_case: bool = False) -> str:
 
     `is_wide` also allows a `;` parameter in each segment, which Java servers drop, and partly encoded characters.
     """
-    end = _PARAMETERS * is_wide + _SLASH
+    end = _PARAMETERS * is_wide + SLASH
 
     def of(char: str) -> str:
         if char == "/":
-            return f"{end}(?:{_DOT}?{end})*"
+            return f"{end}(?:{DOT}?{end})*"
         ways = [spellings.of_character(one, may_mix=is_wide) for one in (cases(char) if any_case else [char])]
         return ways[0] if len(ways) == 1 else f"(?:{'|'.join(ways)})"
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 
+from rostra.acl.ambiguous_paths import ANY_PATH
 from rostra.acl.permission import reads_path
 from rostra.agent.xds import invalid_matches, shapes
 from rostra.agent.xds.authorization import rbac
@@ -104,7 +105,7 @@ def _resembling(match: Json, by_path: bool) -> Iterator[Json]:
     conditions = [{"header": test} for test in shapes.header_tests(denied)]
     is_exact = [{"header": test} for test in shapes.header_tests({"Methods": match.get("Methods", ())})]
     if by_path:
-        yield all_of([_path(regex(rbac.ANY_PATH)), *conditions])
+        yield all_of([_path(regex(ANY_PATH)), *conditions])
     if reads_path(match):
         conditions.append(_path(regex(rbac.may_fit(match, is_deny=True))))
         if "PathRegex" in match:  # `may_fit` knows only its beginning

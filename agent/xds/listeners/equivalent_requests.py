@@ -12,8 +12,8 @@ from rostra.acl.equivalents import denied_methods, is_denied_path
 from rostra.acl.permission import plain_path, reads_path
 from rostra.agent.xds import invalid_matches, shapes
 from rostra.agent.xds.authorization import rbac
-from rostra.mesh.expressions import literal_prefix
 from rostra.mesh.fields import Json
+from rostra.wire.values.pattern import literal_prefix
 
 
 def narrowed_to(guarded: Json, later: Json, route: Json) -> Iterator[Json]:

@@ -8,6 +8,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
+from rostra.acl.ambiguous_paths import ANY_PATH
 from rostra.acl.headers import ascii_host
 from rostra.agent.xds import defaults, invalid_matches, proxy_protocol, shapes, spellings, tls
 from rostra.agent.xds.authorization import jwt_reasons, jwt_rules, rbac
@@ -316,7 +317,7 @@ def _hosts(
             for host in bound.hosts:
                 ranked.setdefault(host, []).append(item)
     # An ambiguous path could match a rule without a JWT requirement, yet reach a path that has one.
-    odd = shapes.regex(rf"{rbac.ANY_PATH}|\C*(?:;|//|(?i:%(?:[23]f|3b|5c|23|00)))\C*")
+    odd = shapes.regex(rf"{ANY_PATH}|\C*(?:;|//|(?i:%(?:[23]f|3b|5c|23|00)))\C*")
     first = [routes.refusal(odd, 400, "ambiguous_path")] * any(one.tokens for one in rules)
 
     def in_order(group: list[domains.Candidate]) -> list[tuple[_BoundRule, Json, list[Json]]]:

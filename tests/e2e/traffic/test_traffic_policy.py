@@ -137,12 +137,18 @@ def test_path_is_denied_if_any_interpretation_is_denied(guarded: Guarded, action
     ]
     harmless = ["/shop/a%2Fb;v=1", "//shop/100%25"] if action == "deny" else ["/admin/keys", "/admin/keys?a=/../"]
     paths = [*harmless, *odd, *EVASIONS]
+    explained = {path for path in paths if decide_request("b", "a", HttpRequest(path=path), rules, False).allowed}
     got = {}
+    denied = set()
     while paths:
         with guarded.connect() as connection:
             while paths and connection.sock:  # Envoy closes after a path that is none
                 if (answer := ask(connection, path := paths.pop())).status == 200:
                     got[path] = HttpRequest(path=answer.json()["path"])
+                elif answer.status == 403:
+                    denied.add(path)
+    if not guarded.default_allow:
+        assert not denied & explained
     assert [path for path, one in got.items() if not decide_request("b", "a", one, rules, False).allowed] == []
     assert got.keys() >= {*harmless}
 

@@ -38,6 +38,18 @@ def test_harmless_spellings_are_allowed(path: str) -> None:
     assert allows(permission("allow", PathPrefix="/caf%C3%A9/"), path=path)
 
 
+@pytest.mark.parametrize("path", ["/a%2520b", "/a%252Fb", "/a%25%32%30b", "/a/..%2Fb", "/a%2F..", "/a/b%5c%2e."])
+def test_ambiguous_path_is_denied_only_if_a_permission_has_a_path(path: str) -> None:
+    rest = permission("allow", PathPrefix="/")
+    assert not allows(permission("deny", PathPrefix="/secret"), rest, path=path)
+    assert allows(permission("deny", Methods=("PUT",)), rest, path=path)
+
+
+@pytest.mark.parametrize("path", ["/a%20b", "/a%2Fb", "/a/../b", "/a/%2e%2E/b", "/a/..;x/b", "/a?b=%2520", "/%41%42"])
+def test_path_that_envoy_normalizes_is_not_ambiguous(path: str) -> None:
+    assert allows(permission("deny", PathPrefix="/secret"), permission("allow", PathPrefix="/"), path=path)
+
+
 def test_line_break_or_slow_regex_cannot_bypass_a_deny() -> None:
     assert not allows(permission("deny", PathRegex="/admin/.*"), default=True, path="/admin/%0a")
     assert not allows(permission("deny", PathRegex="/(b|c){500}"), default=True, path="/" + "a" * 8000)

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from rostra.agent.config.check_entries import errors_of_new_write, read_entry
-from rostra.mesh.expressions import error_in, literal_prefix, widened
+from rostra.mesh.expressions import error_in, widened
 from rostra.mesh.kinds.extensions import EXT_AUTHZ
 from rostra.mesh.lint import remarks
-from rostra.wire.values.pattern import whole_pattern
+from rostra.wire.values.pattern import literal_prefix, whole_pattern
 from tests.support.mesh.jwt import KEY, local_keys
 from tests.support.mesh_certs import MeshCA
 from tests.support.mesh_entries import entry
