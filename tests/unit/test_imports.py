@@ -43,6 +43,7 @@ ALLOWED = {
         "wire.values.shell",
         "wire.conventions.local_accessor",
         "wire.conventions.lock_timing",
+        "wire.conventions.semaphore",
     ),
     "server": ("acl", "mesh", "runtime", "wire"),
     "agent": ("acl", "mesh", "connect_proxy", "dns", "runtime", "server.state", "wire"),

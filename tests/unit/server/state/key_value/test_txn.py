@@ -158,7 +158,7 @@ def test_lock_delay_applies_within_the_transaction(log):
 
 def closing(*keys: str) -> Any:
     """A leader: these keys are closed."""
-    return SimpleNamespace(is_lock_delayed=keys.__contains__)
+    return SimpleNamespace(is_lock_delayed=keys.__contains__, tables=Log().store.tables)
 
 
 def test_before_log_runs_for_each_part():
