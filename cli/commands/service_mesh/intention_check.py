@@ -160,7 +160,7 @@ def _lint(call: Call) -> int:
             found.append(Finding(remark.rule, str(remark), files.written[key_of(entry)].where(remark.path)))
         for one in stricter_results(files.entries, default_allow):
             found.append(Finding(_STRICTER, one.message, files.written[one.key].where(one.path), NOTE))
-    return report(found, call["format"], "rostra intention lint", f"No findings in {len(files.written)} entries")
+    return _report_lint(call, found, len(files.written))
 
 
 def _lint_cluster(call: Call) -> int:
@@ -179,7 +179,12 @@ def _lint_cluster(call: Call) -> int:
     ]
     for one in stricter_results(entries, default_allow, origins):
         found.append(Finding(_STRICTER, one.message, title(entries[one.key]), NOTE))
-    return report(found, call["format"], "rostra intention lint", f"No findings in {len(stored)} entries")
+    return _report_lint(call, found, len(stored))
+
+
+def _report_lint(call: Call, found: list[Finding], entries: int) -> int:
+    nothing = "No errors or warnings" if found else "No findings"
+    return report(found, call["format"], "rostra intention lint", f"{nothing} in {entries} entries")
 
 
 def _plan(call: Call) -> int:

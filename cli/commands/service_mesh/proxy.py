@@ -115,12 +115,19 @@ def _routes(call: Call) -> None:
     tables = call.client.get(of_envoy("config", _the_one(call)))["routes"]
     if not call.print_if_json(tables):
         rows = [
-            (short_name(table["name"]), ",".join(host["domains"]), " ".join(_match(route["match"])), *_action(route))
+            (short_name(table["name"]), ",".join(host["domains"]), *_cells(route))
             for table in tables
             for host in table.get("virtual_hosts", ())
             for route in host["routes"]
         ]
-        say(columns([("Listener", "Hosts", "Match", "To", "Timeout", "Retries"), *rows]))
+        say(columns([("Listener", "Hosts", "Match", "To", "Timeout", "Retries", "Repeats", "IdleTimeout"), *rows]))
+
+
+def _cells(route: Json) -> tuple[str, ...]:
+    action = route.get("route", {})
+    repeats = "1" if "retriable_request_headers" in action.get("retry_policy", ()) else "-"
+    idle = action.get("idle_timeout", "-")
+    return " ".join(_match(route["match"])), *_action(route), repeats, "none" if idle == "0s" else idle
 
 
 def _match(match: Json) -> Iterator[str]:
@@ -180,6 +187,10 @@ _LEVEL = (
     "At debug and trace, Envoy logs request headers, including any secrets in them."
 )
 _CLUSTERS = "Works only for an Envoy that the agent runs."
+_ROUTES = (
+    "Repeats is the limit on retries of a request that may have reached an application, if the route has its own.\n"
+    "A route without an IdleTimeout has that of its listener."
+)
 _EXAMPLES = {"status": "", "log-level": " web debug"}
 
 COMMANDS = {
@@ -197,7 +208,7 @@ COMMANDS = {
         ("status", "[SERVICE]", "Show the state and problems of this host's proxies", _status, (FORMAT,), _STATUS),
         ("config", "SERVICE", "Print a proxy's Envoy configuration as JSON", _config, (ALWAYS_JSON,), ""),
         ("clusters", "SERVICE", "List a proxy's endpoints as Envoy sees them", _clusters, (FORMAT,), _CLUSTERS),
-        ("routes", "SERVICE", "List a proxy's HTTP routes in the order they are matched", _routes, (FORMAT,), ""),
+        ("routes", "SERVICE", "List a proxy's HTTP routes in the order they are matched", _routes, (FORMAT,), _ROUTES),
         ("log-level", "SERVICE LEVEL", "Set the log level of a proxy's Envoy", _log_level, (), _LEVEL),
     )
 }

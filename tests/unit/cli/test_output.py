@@ -178,6 +178,20 @@ def test_a_pipe_gets_lines_blocks_and_cells_unchanged(capsys):
     assert capsys.readouterr().out == f"{CONTROLS}\na\r\n\x1b\na\tb  x\nc    y\n\n"
 
 
+def test_proxy_routes_shows_the_idle_timeout_and_the_single_repeat(agent, rostra_cli):
+    plain = {"cluster": "api", "timeout": "0s", "retry_policy": {"num_retries": 6}}
+    safe = plain | {"idle_timeout": "300s", "retry_policy": {"num_retries": 6, "retriable_request_headers": []}}
+    routes = [{"match": {"prefix": "/"}, "route": action} for action in (safe, plain)]
+    table = {"name": "api", "virtual_hosts": [{"domains": ["*"], "routes": routes}]}
+    agent.on("GET", "/v1/agent/connect/proxies", [{"ID": "web", "Service": "web"}])
+    agent.on("GET", "/v1/agent/connect/envoy/config/web", {"routes": [table]})
+    assert rostra_cli("proxy", "routes", "web").out.splitlines() == [
+        "Listener  Hosts  Match  To   Timeout  Retries  Repeats  IdleTimeout",
+        "api       *      /*     api  -        6        1        300s",
+        "api       *      /*     api  -        6        -        -",
+    ]
+
+
 def test_a_pipe_gets_the_expiry_of_a_proxy_under_both_released_headers(agent, rostra_cli):
     proxy = {"ID": "p", "Service": "web", "Engines": [], "Envoy": None, "LeafValidBefore": "2030"}
     agent.on("GET", "/v1/agent/connect/proxies", [proxy | {"Problems": [], "Notes": []}])

@@ -65,6 +65,7 @@ def test_lint_notes_a_deny_that_covers_more_than_in_consul_and_still_passes(rost
     done = rostra_cli("intention", "lint", "-default=allow", directory)
     assert done.status == 0
     assert ": note: stricter: web => db: since 0.8, Permissions[0] denies /secret whatever the case" in done.out
+    assert done.out.endswith("No errors or warnings in 2 entries\n")
     assert 'failures="0"' in rostra_cli("intention", "lint", "-format=junit", directory).out
     assert rostra_cli("intention", "lint", "-default=deny", directory).out == "No findings in 2 entries\n"
 
