@@ -111,3 +111,21 @@ async def test_entry_and_policy_are_restored_alone(api: Api, snapshot: Any) -> N
     assert "-Name: renamed" in await snapshot("restore", "-policy=reader")
     assert (await api.get(listing)).json == ["a"]
     assert "has no policy" in await snapshot("restore", "-policy=typo", status=1)
+
+
+async def test_semaphore_is_restored_only_without_holders(api: Api, snapshot: Any) -> None:
+    await manage(api, "PUT", "catalog/register", {"Node": "n", "Address": "127.0.0.1"})
+    session = (await manage(api, "PUT", "session/create", {"Node": "n", "Checks": [], "NodeChecks": []}))["ID"]
+    await manage(api, "PUT", f"kv/pool/{session}?acquire={session}", b"")
+    await manage(api, "PUT", "kv/pool/.lock", {"Limit": 1, "Holders": {}})
+    await snapshot("save")
+    saved = await keys(api)
+    await manage(api, "PUT", "kv/pool/.lock", {"Limit": 1, "Holders": {session: True}})
+    before = await keys(api)
+
+    for prefix in ("pool/", "pool/.lock"):  # the second one lacks the contender's key
+        assert "locks on 1 key: pool/.lock" in await snapshot("restore", f"-prefix={prefix}", status=1)
+    assert await keys(api) == before
+    await manage(api, "PUT", f"kv/pool/{session}?release={session}", b"")
+    await snapshot("restore", "-prefix=pool/")
+    assert await keys(api) == saved

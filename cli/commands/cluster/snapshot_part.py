@@ -54,7 +54,9 @@ def restore_keys(call: Call, saved: Tables) -> None:
     )
     if newer and not call["prune"]:
         note(f"Keeping {_count(newer)} that the snapshot lacks; -prune deletes such keys.")
-    if locked := [key for key in (*change.changed, *change.removed) if current[key].get("Session")]:
+    with failing("Error reading the holders of a semaphore"):
+        locked = [key for key in (*change.changed, *change.removed) if _is_held(call.client, current[key])]
+    if locked:
         raise Failed(
             f"Nothing was restored, because sessions hold locks on {_count(locked)}: {', '.join(locked[:NAMES_MAX])}."
             " Release the locks, or use a longer prefix"
@@ -65,6 +67,19 @@ def restore_keys(call: Call, saved: Tables) -> None:
         keys = [*change.added, *change.changed, *change.removed]
         _write_keys(call.client, [_operation(key, wanted.get(key), current.get(key)) for key in keys])
         say(f"Restored {_count(keys)}")
+
+
+def _is_held(client: Client, row: KvEntry) -> bool:
+    """Return whether a key is a lock or a semaphore that has a holder.
+
+    A later holder changes the key, so the check-and-set fails. The servers keep closed slots closed in any write.
+    """
+    from rostra.server.state.key_value.semaphore import has_holders
+
+    def holder_of(key: str) -> str:
+        return next((one.get("Session", "") for one in read_keys(client, key)), "")
+
+    return bool(row.get("Session")) or has_holders(row["Key"], base64.b64decode(row["Value"] or ""), holder_of)
 
 
 def _count(keys: list[str]) -> str:

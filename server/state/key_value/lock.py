@@ -187,7 +187,11 @@ def is_semaphore_in_use(tables: Tables, key: str) -> bool:
     """Return whether `key` is a semaphore with holders or closed slots, whose earlier versions must not return."""
     if not has_semaphore_name(key) or tables.level < CLOSED_SLOTS_LEVEL:
         return False
-    return has_holders(tables, key) or not may_gain_holder(tables, key)
+
+    def row_of(name: str) -> KVRow:
+        return tables.kv.get(name) or KVRow(name, b"")
+
+    return has_holders(key, row_of(key).value, lambda name: row_of(name).session) or not may_gain_holder(tables, key)
 
 
 def begin_hold(tx: Tx, key: str) -> None:

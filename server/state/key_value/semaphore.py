@@ -8,6 +8,7 @@ A session has a *slot* while it is among the holders and has its contender key. 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
@@ -70,11 +71,14 @@ def begins_to_contend(tables: Lookups, key: str, session_id: str) -> bool:
     return bool(beside) and session_id not in (listed_holders(tables, beside) or ())
 
 
-def has_holders(tables: Lookups, key: str) -> bool:
-    """Return whether a session has a slot of the semaphore `key`."""
+def has_holders(key: str, value: bytes, holder_of: Callable[[str], str]) -> bool:
+    """Return whether `key` with this value is a semaphore of which a session has a slot.
+
+    `holder_of` returns the session that has locked a key, or "".
+    """
+    semaphore = parse_semaphore(value) if has_semaphore_name(key) else None
     prefix = key.removesuffix(NAME)
-    rows = ((one, tables.kv.get(prefix + one)) for one in listed_holders(tables, key) or ())
-    return any(row is not None and row.session == one for one, row in rows)
+    return semaphore is not None and any(one and holder_of(prefix + one) == one for one in semaphore.holders)
 
 
 def _beside(key: str, session_id: str) -> str:
