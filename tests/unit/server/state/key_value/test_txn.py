@@ -28,6 +28,7 @@ from rostra.wire.codec import Unknown, encode_value
 from rostra.wire.errors import BadRequest
 from rostra.wire.feature_level import Needs
 from tests.support.authorizers import Only
+from tests.support.state.log import Log
 
 
 def errors(log, *parts):
