@@ -10,6 +10,8 @@ import re
 from urllib.parse import unquote
 
 from rostra.mesh.expressions import with_literals
+from rostra.mesh.fields import Json
+from rostra.wire.values.pattern import TOKEN
 
 #: The characters that RFC 3986 does not allow in a path or query, and that clients therefore encode.
 _ENCODED = re.compile(r'[^\x00-\x7f]|[ "<>^`{|}]')
@@ -50,6 +52,30 @@ def of_parameter(value: str) -> str:
         return _of_literal(char, is_escaped) if is_escaped or char.isalnum() else of_character(char)
 
     return "".join(of(char, is_escaped) for char, is_escaped in _characters(value))
+
+
+def with_parameter(test: Json) -> str:
+    """Return a regular expression for the paths with a query in which an application may find this `QueryParam`.
+
+    Any character may be percent-encoded, and any occurrence of the name counts. An encoded value is taken for a match
+    of a `Regex`, which cannot be compared with it.
+    """
+
+    def encoded(text: str) -> str:
+        return "".join("(?:[ +]|%20)" if char == " " else of_character(char) for char, _ in _characters(text))
+
+    def unanchored(token: re.Match[str]) -> str:
+        if token["quoted"] is not None:
+            return rf"\Q{token['quoted']}\E"
+        return "(?:)" if token[0] in ("^", "$", r"\A", r"\z") else token[0]
+
+    if "Regex" in test:
+        value = rf"(?:=(?:{TOKEN.sub(unanchored, test['Regex'])})|=[^&]*[%+][^&]*)"
+    elif "Present" in test:
+        value = "(?:=[^&]*)?"
+    else:
+        value = "=" + encoded(test["Exact"]) if test["Exact"] else "=?"
+    return rf"[^?]*\?(?:\C*&)?{encoded(test['Name'])}{value}(?:&\C*)?"
 
 
 def in_expression(expression: str) -> str:

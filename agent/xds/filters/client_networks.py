@@ -6,12 +6,14 @@ address that trusted hops have put into `x-forwarded-for`. A change of the lists
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from typing import NamedTuple
 
 from rostra.acl.ambiguous_paths import ANY_PATH
-from rostra.acl.permission import reads_path
-from rostra.agent.xds import invalid_matches, shapes
+from rostra.acl.permission import plain_path, reads_path
+from rostra.agent.xds import invalid_matches, shapes, spellings
 from rostra.agent.xds.authorization import rbac
 from rostra.agent.xds.authorization.rules import ALL, all_of, any_of, deny_policies, negated
 from rostra.agent.xds.observability import flows
@@ -19,6 +21,7 @@ from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import Own, extension, regex, typed
 from rostra.mesh.client_networks import Network, admitted, refused
 from rostra.mesh.fields import Json
+from rostra.wire.values.pattern import literal_prefix
 
 #: `ClientNetworks` in a form that can be hashed.
 _Lists = tuple[tuple[str, tuple[str, ...]], ...]
@@ -28,6 +31,8 @@ _NAME = "rostra.client_networks"
 _REASON = "client_network"
 HTTP_FILTER = extension("filters.http.rbac.v3.RBAC") | {"name": _NAME}
 _ENCODED = r"\C*(?:[%;\\]|//)\C*"
+#: An escape whose own digits are escaped can stand for any character.
+_ESCAPED_DIGIT = r"%(?:25)*[[:xdigit:]]?%(?:25)*[346]"
 #: The request came with an `x-forwarded-for`, to which Envoy has appended the peer.
 _IS_FORWARDED = {"header": {"name": "x-forwarded-for", "string_match": {"contains": ","}}}
 #: The CEL expression `source.port != 0`. An address from `x-forwarded-for` has no port.
@@ -42,17 +47,30 @@ _IS_OF_CONNECTION = {
 }
 
 
-def per_route(own: Iterable[Json], nearby: Iterable[tuple[Json, Json]], *, trusts_hops: bool, by_path: bool) -> Json:
+class Nearby(NamedTuple):
+    """The HTTP match and the lists of another rule that leads to a route's service.
+
+    Unless it has precedence, the requests that match it as written are the route's own, and stay open.
+    """
+
+    match: Json
+    lists: Json
+    has_precedence: bool
+
+
+def per_route(
+    own: Iterable[Json], nearby: Iterable[Nearby], *, trusts_hops: bool, by_path: bool, new_prefix: str = "/"
+) -> Json:
     """Return the `typed_per_filter_config` item that refuses the clients of a route, or {}.
 
-    The lists in `own` apply to all requests. `nearby` has the HTTP match and the lists of each other rule that leads to
-    the same service. Those apply to the requests that miss their rule, but which the service may take for a match.
-    `by_path` says whether any rule of the host compares paths.
+    The lists in `own` apply to all requests. Those in `nearby` apply to the requests that miss their rule, but which
+    the service may take for a match. `by_path` says whether any rule of the host compares paths. `new_prefix` is what
+    the route rewrites the beginning of a path to.
     """
     requests: dict[_Lists, list[Json]] = {}
-    for match, lists in nearby:
-        for rule in _resembling(invalid_matches.widened(match), by_path):
-            requests.setdefault(_hashable(lists), []).append(rule)
+    for one in nearby:
+        for rule in _resembling(invalid_matches.widened(one.match), one.has_precedence, by_path, new_prefix):
+            requests.setdefault(_hashable(one.lists), []).append(rule)
     requests |= {_hashable(lists): [ALL] for lists in own}
     if not requests:
         return {}
@@ -99,20 +117,40 @@ def _is_refused(lists: _Lists) -> Json:
     return found if shorter is outside else {"not_id": found}
 
 
-def _resembling(match: Json, by_path: bool) -> Iterator[Json]:
+def _resembling(match: Json, has_precedence: bool, by_path: bool, new_prefix: str) -> Iterator[Json]:
     """Yield RBAC rules for the requests that miss `match`, but which an application may take for one of it."""
     denied = rbac.denied_match(match)
     conditions = [{"header": test} for test in shapes.header_tests(denied)]
+    conditions += [
+        {"header": {"name": ":path", "string_match": regex(spellings.with_parameter(test))}}
+        for test in match.get("QueryParam", ())
+    ]
     is_exact = [{"header": test} for test in shapes.header_tests({"Methods": match.get("Methods", ())})]
-    if by_path:
-        yield all_of([_path(regex(ANY_PATH)), *conditions])
+    if by_path or reads_path(match):
+        yield all_of([_path(regex(ANY_PATH)), *_may_lead_to(match, new_prefix), *conditions])
     if reads_path(match):
         conditions.append(_path(regex(rbac.may_fit(match, is_deny=True))))
         if "PathRegex" in match:  # `may_fit` knows only its beginning
             conditions.append(any_of([_path_of(denied), _path(regex(_ENCODED))]))
         is_exact.append(_path_of(match))
-    if reads_path(match) or denied.get("Methods") != match.get("Methods"):
+    if has_precedence:
+        yield all_of(conditions)
+    elif reads_path(match) or denied.get("Methods") != match.get("Methods"):
         yield all_of([*conditions, negated(all_of(is_exact))])
+
+
+def _may_lead_to(match: Json, new_prefix: str) -> list[Json]:
+    """Return the RBAC rules that an ambiguous path meets if some decoding of it is a path of `match`.
+
+    Resolving `..` only removes segments, so the path has the last word of that path, encoded any number of times.
+    If `match` has no path, another rule's path needs `..` to become one of it.
+    """
+    written = match.get("PathExact") or match.get("PathPrefix") or literal_prefix(match.get("PathRegex", ""))
+    words = re.findall("[a-z0-9]+", plain_path(written).lower(), re.ASCII) if reads_path(match) else [".."]
+    if not words or words[-1] in plain_path(new_prefix).lower():
+        return []
+    word = "".join(f"(?:{re.escape(char)}|%(?:25)*(?:{ord(char):x}|{ord(char.upper()):x}))" for char in words[-1])
+    return [_path(regex(rf"\C*(?i:{word}|{_ESCAPED_DIGIT})\C*|[^/]\C*"))]
 
 
 def _path_of(match: Json) -> Json:

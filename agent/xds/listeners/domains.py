@@ -53,7 +53,7 @@ def candidates(targets: Mapping[Host, object]) -> dict[str, list[list[Candidate]
         if not own[-1].port:
             return
         for wildcard in wildcards:
-            if _covers(wildcard, domain):
+            if covers(wildcard, domain):
                 yield by_domain[wildcard]
                 if not by_domain[wildcard][-1].port:
                     return
@@ -63,7 +63,8 @@ def candidates(targets: Mapping[Host, object]) -> dict[str, list[list[Candidate]
     return {domain: list(groups(domain)) for domain in by_domain}
 
 
-def _covers(wildcard: str, domain: str) -> bool:
+def covers(wildcard: str, domain: str) -> bool:
+    """Return whether a domain with `*` stands for another domain."""
     if wildcard.startswith("*"):
         return domain != wildcard and domain.endswith(wildcard[1:])
     return domain != wildcard and domain.startswith(wildcard[:-1])

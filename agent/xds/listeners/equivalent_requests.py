@@ -18,7 +18,15 @@ from rostra.wire.values.pattern import literal_prefix
 
 def narrowed_to(guarded: Json, later: Json, route: Json) -> Iterator[Json]:
     """Yield copies of a route of the HTTP match `later`, for the requests that are equivalent to one of `guarded`."""
-    match = _equivalents(invalid_matches.widened(guarded), later)
+    return _narrowed(route, _equivalents(invalid_matches.widened(guarded), later))
+
+
+def narrowed_to_source(source: Json, route: Json) -> Iterator[Json]:
+    """Yield copies of a route with a rewrite, for all forms of the requests of a match from `rewrites.sources`."""
+    return _narrowed(route, rbac.denied_match(source) or source)
+
+
+def _narrowed(route: Json, match: Json) -> Iterator[Json]:
     for one in shapes.route_matches(match) if match else ():
         own = dict(route["match"])
         tests = [shapes.path_test(match)]

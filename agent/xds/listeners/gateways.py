@@ -10,11 +10,12 @@ from typing import NamedTuple
 
 from rostra.acl.ambiguous_paths import ANY_PATH
 from rostra.acl.headers import ascii_host
+from rostra.acl.permission import reads_path
 from rostra.agent.xds import defaults, invalid_matches, proxy_protocol, shapes, spellings, tls
 from rostra.agent.xds.authorization import jwt_reasons, jwt_rules, rbac
 from rostra.agent.xds.authorization.rules import ALL, all_of, any_of, denied_by, metadata, negated
 from rostra.agent.xds.filters import body_size, client_networks, compression, cors, forwarded, jwt, limits
-from rostra.agent.xds.listeners import domains, equivalent_requests, path_normalization
+from rostra.agent.xds.listeners import domains, equivalent_requests, path_normalization, rewrites
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import (
@@ -259,6 +260,16 @@ class _BoundRule(NamedTuple):
         return [*map(_http_match, self.rule.get("Matches", ({},)))]
 
 
+class _Ranked(NamedTuple):
+    """One match of a rule at one host, with its Envoy routes. Of two matches, the one with the higher rank wins."""
+
+    rank: tuple[int, ...]
+    bound: _BoundRule
+    match: Json
+    routes: list[Json]
+    host: Host
+
+
 def _bound_rules(bound: list[tuple[Json, Json]], upstreams: Upstreams, guards: _Guards) -> Iterator[_BoundRule]:
     """Yield the rules of one port's (listener, route) pairs."""
     for listener, route in bound:
@@ -295,7 +306,7 @@ def _hosts(
 
     `providers` has the jwt-provider entries of all ports. No route passes on a client's value of their payload headers.
     """
-    ranked: dict[Host, list[tuple[tuple[int, ...], _BoundRule, Json, list[Json]]]] = {}
+    ranked: dict[Host, list[_Ranked]] = {}
     payloads = {*map(jwt.payload_header, providers.values())} - {""}
     unverified = payloads - {jwt.payload_header(providers[name]) for name in verifier.providers}
     for bound in rules:
@@ -313,46 +324,64 @@ def _hosts(
             encoded = spellings.uniform(match.get("PathPrefix", "/"))[-1]
             rank = ("PathExact" in match, "PathRegex" in match, len(encoded))
             tests = (len(match.get(name, ())) for name in ("Methods", "Header", "QueryParam"))
-            item = (*rank, *tests), bound, match, found
+            whole_rank = (*rank, *tests)
             for host in bound.hosts:
-                ranked.setdefault(host, []).append(item)
+                ranked.setdefault(host, []).append(_Ranked(whole_rank, bound, match, found, host))
     # An ambiguous path could match a rule without a JWT requirement, yet reach a path that has one.
     odd = shapes.regex(rf"{ANY_PATH}|\C*(?:;|//|(?i:%(?:[23]f|3b|5c|23|00)))\C*")
     first = [routes.refusal(odd, 400, "ambiguous_path")] * any(one.tokens for one in rules)
 
-    def in_order(group: list[domains.Candidate]) -> list[tuple[_BoundRule, Json, list[Json]]]:
+    def in_order(group: list[domains.Candidate]) -> list[_Ranked]:
         """Return the group's routes, most specific match first. For equal matches, a host with a port comes first."""
         items = [
-            (rank, bound, match, one.restrict(its)) for one in group for rank, bound, match, its in ranked[one.host]
+            item._replace(routes=one.restrict(item.routes), host=one.host._replace(port=one.port))
+            for one in group
+            for item in ranked[one.host]
         ]
-        return [item[1:] for item in sorted(items, key=itemgetter(0), reverse=True)]
+        return sorted(items, key=itemgetter(0), reverse=True)
 
+    of_wildcards = [one for host, its in ranked.items() if "*" in host.domain for one in its if one.bound.networks]
     hosts = {}
     for domain, groups in domains.candidates(ranked).items():
-        of_host = [*_with_earlier_tokens((one for group in groups for one in in_order(group)), verifier)]
-        hosts[domain] = routes.host(domain, [*first, *_with_networks(of_host, trusts_hops)])
+        of_host = [*_with_other_tokens([one for group in groups for one in in_order(group)], verifier)]
+        covering = (one for one in of_wildcards if domains.covers(one.host.domain, domain))
+        hidden = [one for one in covering if not any(_replaces(item, one) for item in of_host)]
+        hosts[domain] = routes.host(domain, [*first, *_with_networks(of_host, hidden, trusts_hops)])
     return hosts
 
 
-def _with_earlier_tokens(
-    of_host: Iterable[tuple[_BoundRule, Json, list[Json]]], verifier: jwt.Verifier
-) -> Iterator[tuple[_BoundRule, list[Json]]]:
-    """Yield each rule's routes, after copies that require the JWT of an earlier rule for its equivalent requests."""
-    guarded: list[tuple[_BoundRule, Json]] = []
-    for bound, match, its in of_host:
+def _replaces(item: _Ranked, of_wildcard: _Ranked) -> bool:
+    """Return whether a host's own rule sends the same requests to the same service as the rule of a wildcard host."""
+    is_same = item.match == of_wildcard.match and not item.host.port
+    return is_same and bool(item.bound.services & of_wildcard.bound.services)
+
+
+def _with_other_tokens(of_host: list[_Ranked], verifier: jwt.Verifier) -> Iterator[_Ranked]:
+    """Yield each match with more routes: copies that require the JWT of another rule for the same service.
+
+    They take the requests that are equivalent to those of an earlier rule, or are rewritten to those of any rule.
+    """
+    guarded = [(index, one) for index, one in enumerate(of_host) if one.bound.tokens]
+    for index, item in enumerate(of_host):
+        bound = item.bound
         copies: list[Json] = []
-        for other, its_match in guarded:
-            if other.services & bound.services and (more := [one for one in other.tokens if one not in bound.tokens]):
-                demands = _demanding([*bound.tokens, *more], verifier)
-                for route in (one for one in its if "route" in one and not cors.is_preflight(one)):
-                    demanding = _configured(route, demands["typed_per_filter_config"]) | {
-                        "metadata": demands["metadata"]
-                    }
-                    # If Envoy rejects the earlier rule's match, that rule refuses the requests.
-                    demanding[ORIGIN] = Origin(other.origin, has_default=True)
-                    copies += equivalent_requests.narrowed_to(its_match, match, demanding)
-        guarded += [(bound, match)] * bool(bound.tokens)
-        yield bound, [*copies, *its]
+        for its_index, other in guarded:
+            more = [one for one in other.bound.tokens if one not in bound.tokens]
+            if not more or not other.bound.services & bound.services:
+                continue
+            demands = _demanding([*bound.tokens, *more], verifier)
+            for route in (one for one in item.routes if "route" in one and not cors.is_preflight(one)):
+                demanding = _configured(route, demands["typed_per_filter_config"]) | {"metadata": demands["metadata"]}
+                # If Envoy rejects the other rule's match, that rule refuses the requests.
+                demanding[ORIGIN] = Origin(other.bound.origin, has_default=True)
+                if its_index < index:
+                    copies += equivalent_requests.narrowed_to(other.match, item.match, demanding)
+                unguarded = (
+                    one.match for one in of_host if one.bound.services & bound.services and not one.bound.tokens
+                )
+                for source in rewrites.sources(route, item.match, other.match, unguarded):
+                    copies += equivalent_requests.narrowed_to_source(source, demanding)
+        yield item._replace(routes=[*copies, *item.routes])
 
 
 def _filtered(route: Json, rule: Json) -> Json:
@@ -365,22 +394,49 @@ def _filtered(route: Json, rule: Json) -> Json:
     return cors.applied(route, filters["CORS"]) if "CORS" in filters else route
 
 
-def _with_networks(of_host: list[tuple[_BoundRule, list[Json]]], trusts_hops: bool) -> Iterator[Json]:
-    """Yield the routes of one virtual host, each with the `ClientNetworks` of its rule and of the rules nearby."""
-    restricted = {bound.origin: bound for bound, _ in of_host if bound.networks}.values()
-    by_path = bool(restricted) and any(one.get("PathPrefix") != "/" for bound, _ in of_host for one in bound.matches)
-    for bound, its in of_host:
+def _with_networks(of_host: list[_Ranked], hidden: list[_Ranked], trusts_hops: bool) -> Iterator[Json]:
+    """Yield the routes of one virtual host, each with the `ClientNetworks` of its rule and of the rules nearby.
+
+    `hidden` has the matches with lists at the wildcard hosts that cover this host.
+    """
+    restricted = [(index, one) for index, one in enumerate(of_host) if one.bound.networks]
+    by_path = any(reads_path(one.match) or any(rewrites.KEY in its for its in one.routes) for one in of_host)
+    for index, item in enumerate(of_host):
+        services = item.bound.services
         # A waiting rule names no service.
-        sharing = (one for one in restricted if one.services & bound.services or not one.services)
+        others = [(one, i < index) for i, one in restricted if one.bound.services & services or not one.bound.services]
+        others += [(one, one.rank > item.rank) for one in hidden if one.bound.services & services]
         nearby = [
-            (match, lists)
-            for one in sharing
-            for lists in one.networks
-            if lists not in bound.networks
-            for match in one.matches
+            client_networks.Nearby(_at_port(one.match, one.host.port), lists, has_precedence)
+            for one, has_precedence in others
+            for lists in one.bound.networks
+            if lists not in item.bound.networks
         ]
-        config = client_networks.per_route(bound.networks, nearby, trusts_hops=trusts_hops, by_path=by_path)
-        yield from (route if cors.is_preflight(route) else _configured(route, config) for route in its)
+        plain = client_networks.per_route(item.bound.networks, nearby, trusts_hops=trusts_hops, by_path=by_path)
+        for route in item.routes:
+            config = plain
+            if nearby and rewrites.KEY in route:
+                unguarded = [one.match for one in of_host if one.bound.services & services and not one.bound.networks]
+                sources = [
+                    client_networks.Nearby(source, one.lists, has_precedence=True)
+                    for one in nearby
+                    for source in rewrites.sources(route, item.match, one.match, unguarded)
+                ]
+                config = client_networks.per_route(
+                    item.bound.networks,
+                    [*nearby, *sources],
+                    trusts_hops=trusts_hops,
+                    by_path=True,
+                    new_prefix=route[rewrites.KEY].path,
+                )
+            route = {name: value for name, value in route.items() if name != rewrites.KEY}
+            yield route if cors.is_preflight(route) else _configured(route, config)
+
+
+def _at_port(match: Json, port: str) -> Json:
+    """Return an HTTP match that also requires this port in the Host header, unless `port` is ""."""
+    test = {"Name": ":authority", "Suffix": f":{port}"}
+    return match | {"Header": [*match.get("Header", ()), test]} if port else match
 
 
 def _configured(route: Json, config: Json) -> Json:
@@ -445,20 +501,25 @@ def _of_rule(compiled: Compiled, rule: Json, match: Json, upstreams: Upstreams) 
         for step in steps[0][:-1]:
             query = {"QueryParam": (*step.match.get("QueryParam", ()), *match.get("QueryParam", ()))}
             both = step._replace(match=step.match | query, to=step.to | to)
-            for route in routes.of_step(compiled, both, list(legs(services[0], step))):
+            found = routes.of_step(compiled, both, list(legs(services[0], step)))
+            for route in rewrites.marked(found, both.match, both.to, is_of_router=True):
                 yield shapes.narrowed(
                     route | {ORIGIN: Origin(step.origin)}, shapes.path_test(match), *shapes.header_tests(match)
                 )
     rest = [leg for service, its in zip(services, steps) for leg in legs(service, its[-1])]
+
+    def of(match: Json, to: Json) -> Iterator[Json]:
+        return rewrites.marked(routes.of_step(compiled, Step(match, to, ""), rest), match, to)
+
     if "PrefixRewrite" not in to or "PathPrefix" not in match:
-        yield from routes.of_step(compiled, Step(match, to, ""), rest)
+        yield from of(match, to)
         return
     # Replace only whole segments. Otherwise /a../b could become /c/../b, and /a/b could become //b.
     others = {name: value for name, value in match.items() if name != "PathPrefix"}
     prefix = match["PathPrefix"]
     below = {"PrefixRewrite": to["PrefixRewrite"].rstrip("/") + "/"}
-    yield from routes.of_step(compiled, Step(others | {"PathExact": prefix}, to, ""), rest)
-    yield from routes.of_step(compiled, Step(others | {"PathPrefix": prefix.rstrip("/") + "/"}, to | below, ""), rest)
+    yield from of(others | {"PathExact": prefix}, to)
+    yield from of(others | {"PathPrefix": prefix.rstrip("/") + "/"}, to | below)
 
 
 def _http_match(given: Json) -> Json:

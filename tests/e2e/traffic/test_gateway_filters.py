@@ -20,6 +20,7 @@ from h2.events import ResponseReceived
 from tests.support.browser import chromium
 from tests.support.mesh.edge import BALANCER, TEXT, Edge, rule, running_edge
 from tests.support.mesh.jwt import bearer, requiring
+from tests.support.mesh_entries import entry
 from tests.support.processes import Answer, Processes, eventually
 from tests.support.traffic import App, At, ask, example, needs_envoy, write
 
@@ -241,6 +242,77 @@ def test_list_of_an_expression_covers_its_other_spellings(edge: Edge) -> None:
     edge.route(rule(), rule(Filters={"ClientNetworks": LISTS}, Matches=matches))
     paths = ("/a/1/edit", "/A/1/EDIT", "/a/1/edit/", "//a/1/edit", "/a/1", "/b//c")
     assert [status_of(connect(edge.http), path) for path in paths] == [403, 403, 403, 403, 200, 200]
+
+
+def statuses(edge: Edge, paths: str, source: str = OUTSIDE, **headers: str) -> dict[str, int]:
+    return {path: status_of(connect(edge.http, source), path, **headers) for path in paths.split()}
+
+
+def each(status: int, paths: str) -> dict[str, int]:
+    return dict.fromkeys(paths.split(), status)
+
+
+def test_list_leaves_ambiguous_paths_alone_that_cannot_mean_its_path(restricted: Edge) -> None:
+    public = "/a%2520b /a%252Fb /a/..%2Fb"
+    closed = "/%2561dmin /%2541DMIN /%25%36%31dmin /%252561dmin /a/%252e%252e%252Fadmin /a/..;/admin"
+    assert statuses(restricted, f"{public} {closed}") == each(200, public) | each(403, closed)
+
+
+@pytest.mark.parametrize(("filters", "refused"), [({"ClientNetworks": LISTS}, 403), (requiring("sso"), 401)])
+def test_rewrite_leads_past_no_protection(edge: Edge, filters: Any, refused: int) -> None:
+    routes = [
+        {"Match": {"HTTP": {"PathPrefix": prefix}}, "Destination": {"PrefixRewrite": path}}
+        for prefix, path in {"/beta/": "/", "/old": "/", "/panel/": "/admin/users/"}.items()
+    ]
+    write(edge.agent, entry("service-router", "api", Routes=routes))
+    others = [{"Path": {"Match": "regex", "Value": "/a/[0-9]+/edit"}}, {"Path": {"Match": "exact", "Value": "/b/key"}}]
+    rewrites = {"/v1/": "/", "/v2": "/b", "/alias": "/admin", "/hook": "/admin/hook"}
+    closed = (
+        "/v1/admin /v1/ADMIN/x?a=b /v1/a/1/edit /v2/key /alias /alias/x /beta/admin /beta/b/key/ /old/admin /oldadmin "
+        "/old./admin /old../admin /panel/1"
+    )
+    public = "/v1/ok /v1/a/1 /v1/admin/public /v2/admin /v2/keys /hook /beta/ok /beta/ok?next=/admin /old/ok"
+    try:
+        edge.route(
+            rule(),
+            rule("/admin", Filters=filters),
+            rule("/admin/public"),
+            rule(Filters=filters, Matches=others),
+            *(rule(prefix, Filters={"URLRewrite": {"Path": path}}) for prefix, path in rewrites.items()),
+        )
+        eventually("the router applies", lambda: ask(edge.http, "/beta/ok").json()["path"] == "/ok")
+        assert statuses(edge, f"{closed} {public}") == each(refused, closed) | each(200, public)
+        assert statuses(edge, closed, OFFICE, **bearer()["headers"]) == each(200, closed)
+        assert ask(edge.http, "/v1/admin/x", **bearer()["headers"]).status == (200 if refused == 401 else 403)
+        assert status_of(connect(edge.http), "/hook/..%2Fusers") in (400, 403)
+    finally:
+        edge.agent.said("config", "delete", "-kind=service-router", "-name=api")
+
+
+def test_rewriting_rule_stays_open_beside_a_list_for_all_other_paths(edge: Edge) -> None:
+    edge.route(rule(Filters={"ClientNetworks": LISTS}), rule("/pub", Filters={"URLRewrite": {"Path": "/"}}), rule("/s"))
+    public = "/pub/a /s/a%2520b"
+    closed = "/a /s/..%2Fa /s/%252e%252e/a"
+    assert statuses(edge, f"{public} {closed}") == each(200, public) | each(403, closed)
+
+
+def test_route_with_host_names_hides_no_list_of_its_service(edge: Edge) -> None:
+    rules = [rule(), rule("/admin/public"), rule("/v1/", Filters={"URLRewrite": {"Path": "/"}})]
+    write(edge.agent, entry("http-route", "pub", Parents={"Name": "edge"}, Hostnames="pub.test", Rules=rules))
+    edge.route(*(rule(prefix, Filters={"ClientNetworks": LISTS}) for prefix in ("/", "/admin")))
+    closed = "/admin /ADMIN/x /a/..%2Fadmin /v1/admin"
+    public = "/ /admin/public /v1/ok /a/..%2Fb"
+    assert statuses(edge, f"{closed} {public}", host="pub.test") == each(403, closed) | each(200, public)
+    assert statuses(edge, closed, OFFICE, host="pub.test") == each(200, closed)
+
+
+def test_list_of_a_query_covers_its_other_spellings(edge: Edge) -> None:
+    tests = [("debug", "exact", "1"), ("id", "regex", "^[0-9]+$"), ("trace", "present", "")]
+    matches = [{"Query": {"Name": name, "Match": way, "Value": value}} for name, way, value in tests]
+    edge.route(rule(), rule(Filters={"ClientNetworks": LISTS}, Matches=matches))
+    closed = "/?debug=1 /?debug=%31 /?debug=0&debug=1 /?%64ebug=1&a /?id=a&id=1 /?id=%31 /?%74race"
+    public = "/ /?debug=0 /?debug=10 /?nodebug=1 /?a=debug=1 /?id=a /?traces"
+    assert statuses(edge, f"{closed} {public}") == each(403, closed) | each(200, public)
 
 
 def test_list_of_one_method_covers_head_and_applies_to_open_connections(edge: Edge) -> None:
