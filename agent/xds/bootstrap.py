@@ -12,11 +12,12 @@ from urllib.parse import urlsplit
 from rostra.agent.xds import defaults, tls
 from rostra.agent.xds.runtime_flags import RESET_FLAGS, RUNTIME_FLAGS
 from rostra.agent.xds.shapes import BY_ADS, LISTENERS, Compiled, address, duration, extension, some
-from rostra.agent.xds.upstreams import routes
+from rostra.agent.xds.upstreams import repeats, routes
 from rostra.mesh.fields import Json
 from rostra.mesh.proxy_config import PAGE
 from rostra.wire.values.address import is_address
 
+_STATS = {"exclusion_list": {"patterns": [{"contains": part} for part in repeats.STATS]}}
 #: A node metadata key. An Envoy from an earlier release lacks it, and would reject a change of its socket options.
 SHARES_PORTS = "rostra_shares_ports"
 #: A node metadata key: the Envoy is no ingress or API gateway, and does not limit cancelled streams. An Envoy from an
@@ -102,7 +103,7 @@ def bootstrap(start: Start) -> Json:
             "cds_config": patient,
             "ads_config": ads | {"grpc_services": [service]},
         },
-        stats_config=config.get("envoy_stats_config_json", ({"stats_tags": _tags(start)},))[0],
+        stats_config=config.get("envoy_stats_config_json", ({"stats_tags": _tags(start), "stats_matcher": _STATS},))[0],
         overload_manager=defaults.overload_manager(start.files_max, start.memory_bytes),
         stats_sinks=sinks,
         stats_flush_interval=flush,

@@ -23,6 +23,10 @@ from rostra.mesh.fields import Json
 _SAFE = shapes.header_tests({"Methods": ("GET", "HEAD", "OPTIONS")})
 _SCRIPT = _NAMESPACE = "rostra.repeats"
 _COUNTER = "rostra.sent_bytes"
+_STAT_PREFIX = "rostra_repeats"
+#: Parts of the names of the filters' stats, which the bootstrap excludes. Envoy appends them to the upstream's name
+#: without a dot, which corrupts their tags.
+STATS = (f"lua.{_STAT_PREFIX}", "composite.filter_delegation_")
 #: Envoy sets this header before it applies a route's header changes, and again for each retry. So once the changes
 #: remove it, only a retry has it.
 _ATTEMPT = "x-envoy-attempt-count"
@@ -81,7 +85,9 @@ def _filters() -> list[Json]:
     sent = {"request_mutations": [{"append": header("x-rostra-sent", "%UPSTREAM_HEADER_BYTES_SENT%")}]}
     counter = extension("filters.http.header_mutation.v3.HeaderMutation", mutations=sent)
     source = {"inline_string": files(__package__).joinpath("repeats.lua").read_text()}
-    script = extension("filters.http.lua.v3.Lua", default_source_code=source, clear_route_cache=False)
+    script = extension(
+        "filters.http.lua.v3.Lua", default_source_code=source, clear_route_cache=False, stat_prefix=_STAT_PREFIX
+    )
     return [
         _only_if(_COUNTER, counter, _has("Request", _ATTEMPT)),
         _only_if(_SCRIPT, script, _has("Request", _ATTEMPT), _has("Response", UNSENT)),
