@@ -75,7 +75,7 @@ def started(processes: Processes, agent: Agent, program: list[str], name: str) -
     probes: dict[str, Callable[[], object]] = {
         "agent": lambda: Api(host, ports.http).get("/v1/health/node/n").json(),
         "connect proxy": lambda: socket.create_connection(("127.0.0.1", port)).close() is None,
-        "lock": lambda: len(process.tree()) == 2,
+        "lock": lambda: Path(f"/proc/{process.tree()[-1]}/comm").read_text() == "sleep\n",
         "monitor": prints_more,
         "watch": prints_more,
         "connect proxies": lambda: list(directory.iterdir()) and signal.SIGTERM in signals_of(process.pid, "SigCgt"),
