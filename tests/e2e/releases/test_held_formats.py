@@ -28,6 +28,13 @@ GATED = {
     "service-resolver.CloseStaleConnections": 8,
     "AllowPreflight": 8,  # in every JWT requirement
     "Providers.VerifyClaims.Word": 8,
+    "proxy-defaults.RouteDefaults": 12,
+    "service-defaults.RouteDefaults": 12,
+    "http-route.Rules.Filters.CORS": 12,
+    "http-route.Rules.Filters.ClientNetworks": 12,
+    "http-route.Rules.Filters.MaxRequestBytes": 12,
+    "http-route.Rules.ResponseFilters.Compress": 12,
+    "tcp-route.Filters": 12,
 }
 #: The fields that a held node does write, because the releases skip unknown keys of these files.
 IGNORED = {"Wanted.handovers", "CheckSpec.enable_flap_damping"}
@@ -66,7 +73,9 @@ print(json.dumps(found))
 
 
 def ungated(additions: set[str], version: str) -> set[str]:
-    return {name for name in additions if GATED.get(name.rpartition(".JWT.")[2], 0) <= LEVELS[version]}
+    """Return the additions that a node held at this version could write. A gated field covers its own fields."""
+    gated = tuple(f"{name}." for name, level in GATED.items() if level > LEVELS[version])
+    return {name for name in additions if not f"{name.rpartition('.JWT.')[2]}.".startswith(gated)}
 
 
 def sources(package: Path) -> dict[str, str]:
