@@ -94,7 +94,7 @@ def _keep(socket: int, argv: list[str], *, has_group: bool, waits_for_background
             if not descendants.end(lambda line: send(socket, NOTE, line)):
                 descendants.status = -int(signal.SIGKILL)
     send(socket, STATUS, descendants.status)
-    os._exit(0)  # `program` has been reaped behind its back, of which its finalizer would warn
+    program.returncode = descendants.status  # it is reaped, so its finalizer must not wait for it
 
 
 def _wait(socket: int, descendants: Descendants, until: float, waits_for_background: bool) -> str | None:
