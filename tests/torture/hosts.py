@@ -8,6 +8,7 @@ filesystem. Methods block. `Host.busy` is set while a fault uses the host.
 from __future__ import annotations
 
 import base64
+import contextlib
 import http.client
 import json
 import os
@@ -137,9 +138,16 @@ class Host(AgentNode):
     def fill_disk(self) -> None:
         """Leave no free page on the host's filesystem."""
         assert self.has_small_disk
-        at = os.statvfs(self.data_dir)
-        used_kb = (at.f_blocks - at.f_bfree) * at.f_frsize // 1024
-        _mount("-o", f"remount,size={used_kb}k", str(self.data_dir))
+
+        def has_shrunk() -> bool:
+            at = os.statvfs(self.data_dir)
+            used_kb = (at.f_blocks - at.f_bfree) * at.f_frsize // 1024
+            with contextlib.suppress(subprocess.CalledProcessError):  # the host has written more since
+                _mount("-o", f"remount,size={used_kb}k", str(self.data_dir))
+                return True
+            return False
+
+        eventually("the disk is full", has_shrunk)
 
     def wipe(self) -> None:
         """Delete the host's data, as if its disk was replaced."""

@@ -17,12 +17,13 @@ from tests.support.wrappers import WRAPPERS
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.no_fork]
 
 #: Writes its PID, and after SIGTERM `stopping`. It exits, with `finished`, when the file `go` exists.
+#: It uses builtins for that, because a second SIGTERM would end a child.
 JOB = """
 cd "$0"
-trap 'touch stopping' TERM
+trap 'true >stopping' TERM
 echo $$ >pid.new && mv pid.new pid
 until [ -e go ]; do sleep 0.02; done
-touch finished
+true >finished
 """
 
 
