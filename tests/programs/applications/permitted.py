@@ -9,6 +9,9 @@ from tests.programs.applications import scripts
 from tests.programs.applications.players import Body, Exchange
 from tests.programs.applications.scripts import Script
 
+#: Envoy responds with 507 if it would repeat a request with a larger body.
+_RETRY_BODY_BYTES = 1 << 20
+
 
 class Outcome(NamedTuple):
     """What both ends saw. `requests` has the body that each run of the handler received."""
@@ -70,7 +73,8 @@ def _is_early_close(case: Case) -> bool:
 def _is_early_response(case: Case) -> bool:
     are_prefixes = all(_is_prefix(body, whole) for body in case.mesh.requests for whole in case.direct.requests)
     has_run = are_prefixes and 1 <= len(case.mesh.requests) <= _runs_max(case.script)
-    is_lost = case.mesh.status == 503 and case.mesh.requests != case.direct.requests
+    statuses = (503, 507) if case.script.upload_bytes > _RETRY_BODY_BYTES else (503,)
+    is_lost = case.mesh.status in statuses and case.mesh.requests != case.direct.requests
     return case.script.ending == scripts.EARLY and has_run and (case.differs_only_in("requests") or is_lost)
 
 
