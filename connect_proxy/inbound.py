@@ -33,7 +33,7 @@ Source = tuple[str, str]
 
 
 class Turn(Enum):
-    """What becomes of the response to a handshake."""
+    """The ways to handle the response to a handshake."""
 
     RESPOND = "respond"
     WAIT = "wait"

@@ -23,7 +23,7 @@ from rostra.wire.values.address import unmapped
 
 
 class Parties(NamedTuple):
-    """What is known about a connection. The source or destination may be `UNKNOWN`."""
+    """The known ends of a connection. The source or destination may be `UNKNOWN`."""
 
     proxy_id: str
     direction: str

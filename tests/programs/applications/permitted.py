@@ -14,7 +14,7 @@ _RETRY_BODY_BYTES = 1 << 20
 
 
 class Outcome(NamedTuple):
-    """What both ends saw. `requests` has the body that each run of the handler received."""
+    """The result at both ends. `requests` has the body that each run of the handler received."""
 
     status: int
     response: Body | None

@@ -24,7 +24,7 @@ UPGRADE = ("Connection: Upgrade", "Upgrade: websocket")
 
 
 class Body(NamedTuple):
-    """What one end has received. `end` is "complete", "cut" or "other bytes"."""
+    """The body at one end. `end` is "complete", "cut" or "other bytes"."""
 
     size: int
     end: str
