@@ -559,6 +559,7 @@ class AntiEntropy:
         self.refusal_report = LeaderReport(REFUSALS_REPORT)
         self._retry_at: float | None = None  # monotonic; set while there are refusals
         self._postponed = Scope()  # waits for checks whose failure is in doubt, see `recovery.py`
+        self._withheld: set[str] = set()  # the service IDs, in lower case, whose failure the catalog therefore lacks
         self._waiting: dict[asyncio.Future[None], int] = {}  # -> the change number that the caller waits for
         self._failing_since: float | None = None
         self._failure = ""
@@ -639,6 +640,10 @@ class AntiEntropy:
                     self._failing_since = began
                 return self._failure or "the servers did not answer in time"
         return next((one.reason for i in service_ids for one in self._refusals.get(i.lower(), ())), "")
+
+    def withholds_failure(self, service_id: str) -> bool:
+        """Return whether the catalog lacks a failure of this service, or of the node for "", because it is in doubt."""
+        return service_id.lower() in self._withheld
 
     def refusals(self) -> list[Refusal]:
         """Return one current refusal for the node and for each instance that has any.
@@ -828,9 +833,11 @@ class AntiEntropy:
             if check.spec is not None and check.spec.interval_s:
                 check_rows[check_id] = check.with_interval(check.row)
         ours = NodeView(catalog.node, _rows(services), check_rows)
+        withheld = _as_listed(in_doubt, catalog)
+        self._withheld = {row.service_id.lower() for row in withheld.values()}
         if in_doubt:
             self._postponed.add(checks=(row.id for row in in_doubt))
-            published = {**ours.checks, **_as_listed(in_doubt, catalog)}
+            published = {**ours.checks, **withheld}
             for row in in_doubt:  # a listed proxy that lacks the check of its service counts as passing
                 if checks[row.id].follows and row.id not in catalog.checks and row.service_id in catalog.services:
                     del published[row.id]

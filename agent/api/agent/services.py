@@ -296,6 +296,8 @@ async def settled(agent: Agent, service_id: str) -> Response:
     """
     sync = agent.sync
     why = await sync.settled(service_id, service_id + SIDECAR_SUFFIX) if sync is not None else ""
+    if not why and sync is not None and sync.withholds_failure(service_id):
+        why = "a check failed while the servers were away; that is published when it fails again"
     response = Response()
     if why:
         line = "".join(c for c in " ".join(why.split()) if c.isprintable())

@@ -2,9 +2,11 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
+from rostra.agent.api.agent.services import settled
 from rostra.agent.checks.check import Result
 from rostra.agent.registration import local, recovery
 from rostra.agent.registration.check_runner import CheckRunner
@@ -88,6 +90,24 @@ async def test_maintenance_is_published_at_once_and_a_silent_ttl_check_after_a_l
         assert w.checks()["service:web-sidecar-proxy:2"] == "critical"
         monkeypatch.setattr(recovery, "UPDATE_MAX_S", 0.0)
         await eventually(lambda: w.checks()["service:web"] == "critical")
+
+
+async def test_response_says_that_a_failure_in_doubt_is_not_in_the_catalog():
+    async def is_synced(service_id):
+        response = await settled(SimpleNamespace(sync=w.sync, local=w.local), service_id)
+        return "X-Rostra-Synced" not in (response.headers or {})
+
+    async with world() as w:
+        await register(w, "web", Check=TTL)
+        await register(w, "down", Check={"TTL": "1h"})
+        async with outage(w):
+            await w.local.set_ttl_status("service:web", "warning")
+        assert w.checks()["service:web"] == "passing"
+        assert not await is_synced("WEB")
+        assert await is_synced("down")  # it is in doubt too, but the catalog already has its failure
+        await w.local.set_ttl_status("service:web", "warning")
+        assert await is_synced("web")
+        assert w.checks()["service:web"] == "warning"
 
 
 async def test_a_replaced_instance_stays_listed_until_its_successor_has_recovered():
