@@ -90,8 +90,11 @@ from typing import Any, NamedTuple
 LEVEL = 12
 #: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
-#: The lowest value of `max_feature_level`. Tests roll back to every kept release from this level on.
-HELD_LEVEL_MIN = 5
+#: The lowest feature level of any node, linked site, hold or running cluster: that of OLDEST_RELEASE. A release may
+#: raise it, at most to the level of the previous release. Stored data of lower levels still opens.
+OLDEST_LEVEL = 11
+OLDEST_RELEASE = "0.7.0"
+HELD_LEVEL_MIN = OLDEST_LEVEL
 
 #: In a server's hello to a client that has just been upgraded. Older releases ignore it.
 PREVIOUS_VERSION_FIELD = "previous_version"

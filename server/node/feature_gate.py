@@ -15,28 +15,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from rostra import __version__
-from rostra.acl.templates import NOMAD_CLIENT, NOMAD_CLIENT_LEVEL
-from rostra.mesh.jwt_requirements import WORD_LEVEL, newer_field
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
 from rostra.server.raft.log import RaftLog
-from rostra.server.state.access.acl import (
-    LARGE_RULES_LEVEL,
-    SMALL_RULES_CHARS_MAX,
-    SetPolicy,
-    SetRole,
-    SetToken,
-    identities_in,
-)
 from rostra.server.state.engine.protocols import Command, Result_co
 from rostra.server.state.membership.cluster import RaiseLevel
-from rostra.server.state.mesh.config_entry import ChangeEntries
-from rostra.server.state.mesh.intention import SetIntention
-from rostra.server.state.mesh.peer_intention import SetPeerIntention
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import StoreLookups
 from rostra.wire.errors import Conflict
-from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Hold, hold_in
+from rostra.wire.feature_level import LEVEL, OLDEST_LEVEL, Hold, hold_in
 from rostra.wire.methods.raft import Feature, Features, ServerLevel
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import RpcClient
@@ -45,12 +32,6 @@ log = get("level")
 
 HOLD_PART = "max_feature_level"
 REPORT_EVERY_S = 1.0
-#: The features that depend on a field's value, so that `NEEDS` does not have them.
-BY_VALUE = {
-    SetPolicy.kind: {"large_rules": LARGE_RULES_LEVEL},
-    SetRole.kind: {"nomad_client": NOMAD_CLIENT_LEVEL},
-    SetToken.kind: {"nomad_client": NOMAD_CLIENT_LEVEL},
-}
 
 
 class Announced(NamedTuple):
@@ -126,7 +107,7 @@ class ClusterLevel:
         """
         common = self._common()
         before = self.in_force
-        if common > before and common >= RaiseLevel.since:
+        if common > before:
             await self._node.own_write(RaiseLevel(level=common), hold_s=2)
             log.info("feature level raised", now=common, before=before)
         return any(server.allowed > self.in_force for server in self.announced())
@@ -136,43 +117,22 @@ class ClusterLevel:
         return self.in_force >= level or self._common() >= level
 
     def _common(self) -> int:
-        """Return the highest feature level that every server allows, or 0 while one is unreachable."""
-        return min((server.allowed for server in self.announced()), default=0)
+        """Return the highest feature level that every server allows.
+
+        An unreachable server allows OLDEST_LEVEL, because it cannot connect again with a lower one.
+        """
+        return max(OLDEST_LEVEL, min((server.allowed for server in self.announced()), default=0))
 
     def check(self, kind: str, args: Mapping[str, Any]) -> None:
         """Raise Conflict if some server could not apply this command. The leader calls this before appending it."""
         if kind == RaiseLevel.kind:  # this command raises the level, so check what the servers announce now
             needed = args["level"]
             allowed = self._common()
-            if allowed < RaiseLevel.since:
-                raise self.too_early(kind, RaiseLevel.since)
         else:
             allowed = self.in_force
             needed = NEEDS.level(kind, args, at_least=allowed)
         if needed > allowed:
             raise self.too_early(kind, needed)
-
-    def check_values(self, command: object) -> None:
-        """Raise Conflict if the command uses a feature of `BY_VALUE` too early."""
-        if isinstance(command, SetPolicy) and command.is_large():
-            self.check_replicated(f"a policy of more than {SMALL_RULES_CHARS_MAX} characters", LARGE_RULES_LEVEL)
-        elif isinstance(command, SetRole | SetToken):
-            given = command.role if isinstance(command, SetRole) else command.token
-            if (NOMAD_CLIENT, "") in identities_in(given):
-                self.check_replicated(f"{NOMAD_CLIENT} without a name", NOMAD_CLIENT_LEVEL)
-
-    def check_decoded(self, command: object) -> None:
-        """Raise Conflict if a command has a JWT rule that some server lacks. `before_log` must have decoded it."""
-        if isinstance(command, ChangeEntries):
-            field = newer_field(command.writes)
-        elif isinstance(command, SetIntention):
-            field = newer_field(command.permissions)
-        elif isinstance(command, SetPeerIntention):
-            field = newer_field(command.source)
-        else:
-            return
-        if field:
-            self.check_replicated(f"{field} in a JWT requirement", WORD_LEVEL)
 
     def check_replicated(self, feature: str, needed: int) -> None:
         """Raise Conflict unless this cluster and its secondary datacenters have a feature level.
@@ -209,13 +169,6 @@ class ClusterLevel:
             return f"{name} has {hold}, and this cluster is at {self.in_force}: remove the setting and restart it"
         if level >= self.in_force:
             return ""
-        if level < FIRST_LEVEL and self.in_force == FIRST_LEVEL:
-            # Such a server cannot apply everything that later versions write, even at level 1, so a rolling upgrade is
-            # impossible.
-            return (
-                f"{name} runs a build with feature level {level}, which cannot share a cluster with {__version__}:"
-                " stop all servers, upgrade them, and start them together (their data is kept)"
-            )
         return (
             f"{name} runs {_shown(version)}, which supports feature level {level},"
             f" and this cluster is at {self.in_force}: install"
@@ -249,8 +202,8 @@ class ClusterLevel:
             log.info("feature level is held", max_feature_level=self.hold.level, not_held=",".join(others))
 
     def describe(self) -> Features:
-        """Return the cluster's feature level, each server's level, and the availability of each feature added after
-        0.1.0.
+        """Return the cluster's feature level, each server's level, and the availability of each feature above
+        OLDEST_LEVEL.
 
         `wanted` in the result is the highest level that this server supports. An unavailable feature comes with the
         reason.
@@ -263,8 +216,9 @@ class ClusterLevel:
                 "in_force": needed <= in_force,
                 "reason": "" if needed <= in_force else self._obstacles(needed),
             }
-            for kind, parts in (*NEEDS.newer.items(), *BY_VALUE.items())
+            for kind, parts in NEEDS.newer.items()
             for part, needed in parts.items()
+            if needed > OLDEST_LEVEL
         ]
         servers = [
             ServerLevel(name=name, version=version, level=level, max_level=hold.level if hold else 0)

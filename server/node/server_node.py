@@ -28,7 +28,8 @@ from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
 from rostra.server.node.authorizers import TokenAuthorizers, stored_hash
 from rostra.server.node.early_barriers import EarlyBarriers
-from rostra.server.node.feature_gate import BY_VALUE, ClusterLevel
+from rostra.server.node.feature_gate import ClusterLevel
+from rostra.server.node.first_raise import FirstRaise
 from rostra.server.node.forwarding import HOLD_S, LARGE_WRITE, AwaitedWrite, Forwarder, Origin, Spawn
 from rostra.server.node.heavy_clients import HeavyClients
 from rostra.server.node.home import check_home
@@ -72,6 +73,7 @@ from rostra.server.state.federation.primary_owned import OWNED_KINDS, check_not_
 from rostra.server.state.federation.promotion import check_not_handing_over
 from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.key_value.lock import ALL_KEYS, OpenLocks
+from rostra.server.state.membership.cluster import RaiseLevel
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store, StoreLookups
 from rostra.server.state.tables import Tables
@@ -208,6 +210,7 @@ class ServerNode:
         #: Set while this site is in a federation. A secondary sends some writes to its primary instead of the Raft log.
         self.divert_write: DivertWrite | None = None
         self._term_marker = TermMarker(self._append_own)
+        self._first_raise = FirstRaise(self._append_own, lambda: self._store.tables.level)
         #: True while this server, as the first leader, writes the initial state. Writes of clients wait for that.
         self.is_initializing = False
         #: The token with which this leader copies from Consul during a live migration.
@@ -533,6 +536,8 @@ class ServerNode:
         """Return the command to append, with the leader's decisions. Raises RostraError or PartlyApplied."""
         store = self._store
         kind = command.kind
+        if not self._first_raise.is_applied:
+            self._first_raise.precede(kind)
         can = self.can(caller)
         if can is not EVERYTHING and not command.allowed(can, store.tables):
             raise self.refused(caller, can, lambda can: command.allowed(can, store.tables), repr(args))
@@ -551,14 +556,11 @@ class ServerNode:
                 raise NoLeader
             is_of_copier = caller is not None and caller.token == self.copier_secret
             check_home(store.tables, command, is_of_client=caller is not None, is_of_copier=is_of_copier)
-        if kind in BY_VALUE:
-            self.level.check_values(command)
-        if kind in NEEDS:
+        if kind in NEEDS or kind == RaiseLevel.kind:
             self.level.check(kind, args)
         before_log = getattr(command, "before_log", None)
         if before_log is not None:
             command = before_log(self)
-            self.level.check_decoded(command)
         return command
 
     def is_lock_delayed(self, key: str) -> bool:
@@ -627,7 +629,7 @@ class ServerNode:
     def is_unconnected(self) -> bool:
         """True if nothing but `primary_datacenter` says that this new cluster is to be a secondary.
 
-        Such a cluster takes its clients' writes, as before feature level 5, and the first one makes it independent.
+        Such a cluster takes its clients' writes, and the first one makes it independent.
         """
         tables = self._store.tables
         return not (self._awaits_primary or tables.primary.rows or self.named_primary in tables.links.rows)

@@ -11,7 +11,7 @@ from rostra.server.node.feature_gate import ClusterLevel
 from rostra.server.state.mesh.config_entry import ChangeEntries
 from rostra.wire.caller import Caller
 from rostra.wire.codec import encode_value
-from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
+from rostra.wire.feature_level import LEVEL, OLDEST_LEVEL
 from tests.support.acl_cluster import MANAGEMENT_TOKEN
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
@@ -43,7 +43,7 @@ async def test_leader_is_named_and_writes_are_released_once_the_cluster_is_prepa
         session = cluster.session(server)
         early = asyncio.ensure_future(node.write(("c", 1, 1), *encode_value(ENTRY), caller=Caller(MANAGEMENT_TOKEN)))
         assert await session.call("status.leader", {}) == ""
-        assert node.tables.level == FIRST_LEVEL
+        assert node.tables.level <= OLDEST_LEVEL
 
         may_raise.set()
         async with asyncio.timeout(20):

@@ -14,7 +14,7 @@ from rostra.server.state.membership.cluster import Bootstrap, RaiseLevel
 from rostra.server.state.store import Store
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import Conflict
-from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Hold, hold_in, level_in
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, OLDEST_LEVEL, Hold, hold_in, level_in
 from rostra.wire.rpc import check_hello, hello
 from tests.support.entries import apply, encode_entry
 
@@ -52,32 +52,30 @@ async def test_feature_level_rises_to_the_common_level() -> None:
 @pytest.mark.parametrize(
     ("s3", "why"),
     [
-        (("0.1.0", FIRST_LEVEL), "s3 runs 0.1.0, which supports feature level 2: upgrade it"),
-        (("", 1), "s3 runs an older version, which supports feature level 1: upgrade it"),
+        (("0.7.0", OLDEST_LEVEL), "s3 runs 0.7.0, which supports feature level 11: upgrade it"),
         (None, "s3 cannot be reached: start it, or remove it from the cluster"),
     ],
 )
 async def test_old_or_unreachable_server_blocks_the_raise_and_is_named(s3: Any, why: str) -> None:
     server = Server(s2=("0.9", LEVEL), s3=s3)
     await server.level.raise_it()
-    assert server.level.in_force == FIRST_LEVEL
-    with pytest.raises(Conflict, match=f"^cluster.raise-level needs level 3, this cluster is at 2: {why}$"):
-        server.level.check(*encode_value(RaiseLevel(3)))
+    assert server.level.in_force == OLDEST_LEVEL
+    with pytest.raises(Conflict, match=f"^cluster.raise-level needs level 12, this cluster is at 11: {why}$"):
+        server.level.check(*encode_value(RaiseLevel(12)))
     shown = server.level.describe()
-    assert shown["level"] == FIRST_LEVEL
+    assert shown["level"] == OLDEST_LEVEL
     assert shown["wanted"] == LEVEL
-    assert [f for f in shown["features"] if f["name"] == RaiseLevel.kind] == [
-        {"name": RaiseLevel.kind, "level": 3, "in_force": False, "reason": why}
-    ]
+    assert {"name": "lock.take-all", "level": 12, "in_force": False, "reason": why} in shown["features"]
+    assert all(feature["level"] > OLDEST_LEVEL for feature in shown["features"])
 
 
 async def test_server_below_the_feature_level_is_refused_with_advice() -> None:
     server = Server()
-    assert server.level.refusal("s2", "0.1.0", FIRST_LEVEL) == ""
+    assert server.level.refusal("s2", "0.7.0", OLDEST_LEVEL) == ""
     await server.level.raise_it()
     assert server.level.refusal("s2", "0.9", LEVEL) == ""
-    assert server.level.refusal("s2", "0.1.0", FIRST_LEVEL) == (
-        f"s2 runs 0.1.0, which supports feature level 2, and this cluster is at {LEVEL}:"
+    assert server.level.refusal("s2", "0.7.0", OLDEST_LEVEL) == (
+        f"s2 runs 0.7.0, which supports feature level 11, and this cluster is at {LEVEL}:"
         f" install {__version__} or a newer version"
         " on it"
     )

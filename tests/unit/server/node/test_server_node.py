@@ -11,10 +11,9 @@ import pytest
 from rostra.acl.authorizer import EVERYTHING
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.discovery.catalog import Register
-from rostra.server.state.discovery.event import FireEvent
 from rostra.server.state.engine.entry import UnknownEntry
 from rostra.server.state.key_value.kv import NEVER, DeleteKey, GetKey, ListKeys, SetKey
-from rostra.server.state.key_value.session import CreateSession, DestroySession
+from rostra.server.state.key_value.session import CreateSession, DestroySession, TakeAllLocks
 from rostra.server.state.membership.cluster import Bootstrap, RaiseLevel
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
@@ -28,7 +27,7 @@ from rostra.wire.errors import (
     TooLarge,
     overloaded,
 )
-from rostra.wire.feature_level import LEVEL
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, OLDEST_LEVEL
 from rostra.wire.outcome import Outcome
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import DONE, END, FULL, RpcClient, ServedStream
@@ -96,6 +95,7 @@ def server(
     *steps: Step,
     clock: Callable[[], float] | None = None,
     wall: Callable[[], float] = lambda: 1_700_000_000.5,
+    level: int = LEVEL,
     **options: Any,
 ) -> ServerNode:
     node = ServerNode(
@@ -111,6 +111,7 @@ def server(
     node.cluster_id = CLUSTER
     node.raft = Log(node, *steps)  # type: ignore[assignment]
     node.apply([encode_entry(Bootstrap(CLUSTER, (), "dc1", "", ""), cluster_id=CLUSTER)])
+    node.apply([encode_entry(RaiseLevel(level), cluster_id=CLUSTER)])
     return node
 
 
@@ -361,19 +362,15 @@ async def test_malformed_write_is_refused_before_waiting_for_a_leader() -> None:
 
 async def _locked_and_lost(clock: Time, level: int = LEVEL) -> ServerNode:
     """A lock whose session has just ended, so that nobody may take it for a while."""
-    node = server(clock=clock)
-    node.apply([encode_entry(RaiseLevel(level), cluster_id=CLUSTER)])
-    for at, command in enumerate(
-        (
-            Register("n1", "10.0.0.1"),
-            CreateSession("gone", "n1", lock_delay_ms=15_000, node_checks=()),
-            SetKey("lock", b"", acquire="gone"),
-            DestroySession("gone"),
-            CreateSession("next", "n1", node_checks=()),
-        )
+    node = server(clock=clock, level=level)
+    for command in (
+        Register("n1", "10.0.0.1"),
+        CreateSession("gone", "n1", lock_delay_ms=15_000, node_checks=()),
+        SetKey("lock", b"", acquire="gone"),
+        DestroySession("gone"),
+        CreateSession("next", "n1", node_checks=()),
     ):
-        kind, args = encode_value(command)
-        await node.write(("setup", at, 0), kind, args)
+        node.apply([encode_entry(command, cluster_id=CLUSTER, at_ms=node.wall_ms())])
     return node
 
 
@@ -439,15 +436,13 @@ async def test_session_destroy_is_authorized_by_the_sessions_node() -> None:
     assert list(node.store.tables.sessions.rows) == ["of-a1"]
 
 
-async def test_forwarded_write_names_its_caller_if_the_leader_supports_it() -> None:
+async def test_forwarded_write_names_its_caller() -> None:
     leader = Leader(("ok", ("ok", True)))
     node = follower(leader)
     await write(node, caller=Caller("secret", "00-1-2-01"))
     await node.own_write(ONCE)
-    leader.client.level = 1
-    await write(node, caller=Caller("secret"))
     told = [request[7:] for request in leader.asked]
-    assert told == [({"token": "secret", "trace": "00-1-2-01"},), (None,), ()]
+    assert told == [({"token": "secret", "trace": "00-1-2-01"},), (None,)]
 
 
 async def test_unknown_log_entry_stops_the_server_with_one_message(
@@ -464,21 +459,42 @@ async def test_unknown_log_entry_stops_the_server_with_one_message(
     assert ended == [True]
 
 
+@pytest.mark.parametrize("level", range(FIRST_LEVEL, OLDEST_LEVEL))
+async def test_writes_wait_until_the_leader_has_raised_an_old_level_once(level: int) -> None:
+    held: list[tuple[Outcome, bytes]] = []
+    node = server(lambda log, outcome, entry: held.append((outcome, entry)), applies, level=level)
+    writes = asyncio.gather(write(node, hold_s=30), node.own_write(SetKey("own", b"1"), hold_s=30))
+    await eventually(lambda: len(node.forwarder._waiting) == 2)
+    assert len(log_of(node).proposed) == 1
+
+    applies(log_of(node), *held[0])
+    assert node.tables.level == OLDEST_LEVEL
+    assert await writes == [True, True]
+    assert len(log_of(node).proposed) == 3
+
+
+async def test_leader_repeats_a_first_raise_that_was_lost() -> None:
+    node = server(fails(Timeout("lost")), applies, level=OLDEST_LEVEL - 1)
+    assert await write(node, hold_s=30) is True
+    assert node.tables.level == OLDEST_LEVEL
+
+
 async def test_command_above_the_feature_level_is_refused_before_the_log() -> None:
-    node = server()
-    with pytest.raises(Conflict, match=r"^event\.fire needs level 3, this cluster is at 2: "):
-        await write(node, FireEvent("id", "deploy"))
+    node = server(level=OLDEST_LEVEL)
+    with pytest.raises(Conflict, match=r"^lock\.take-all needs level 12, this cluster is at 11: "):
+        await write(node, TakeAllLocks())
     assert log_of(node).proposed == []
-    node.apply([encode_entry(RaiseLevel(3), cluster_id=CLUSTER)])
-    assert await write(node, FireEvent("id", "deploy")) is None
+    node.apply([encode_entry(RaiseLevel(12), cluster_id=CLUSTER)])
+    await write(node, TakeAllLocks())
+    assert len(log_of(node).proposed) == 1
 
 
 async def test_command_is_not_forwarded_to_a_leader_that_lacks_it() -> None:
     leader = Leader(("ok", ("ok", True)))
     node = follower(leader)
-    leader.client.level = 2
-    with pytest.raises(Conflict, match=r"^event\.fire needs level 3"):
-        await write(node, FireEvent("id", "deploy"))
+    leader.client.level = OLDEST_LEVEL
+    with pytest.raises(Conflict, match=r"^lock\.take-all needs level 12"):
+        await write(node, TakeAllLocks())
     assert leader.asked == []
 
 
