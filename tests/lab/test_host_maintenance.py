@@ -10,7 +10,7 @@ from tests.lab.packaged import connect, findings, get, main_pid, served_connecti
 from tests.support.lab.builds import built
 from tests.support.mesh_entries import entry
 from tests.support.processes import eventually
-from tests.support.releases import release
+from tests.support.releases import VERSIONS, release
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -68,10 +68,9 @@ def transparent_connection(host):
 
 
 def test_upgrade_keeps_the_redirect_of_a_release_across_firewall_reloads(lab, host):
-    shutil.copytree(release("0.3.0", lab.directory)["PYTHONPATH"], host.directory / "root/opt/released")
+    shutil.copytree(release(VERSIONS[0], lab.directory)["PYTHONPATH"], host.directory / "root/opt/released")
     host.said("systemctl", "enable", "--now", "nftables")
     host.said("env", "PYTHONPATH=/opt/released", *CONFIRM)
-    assert "nothing would restore" in findings(host, "redirect")[0][1]
     with transparent_connection(host) as connection:
         host.said("dpkg", "--install", f"/srv/{built('deb').name}")
         assert findings(host, "redirect") == [("healthy", "")]

@@ -1,4 +1,4 @@
-"""The plays finish an upgrade from a release whose proxies need a restart, and restart after an update of libc."""
+"""The plays keep the redirect through an upgrade, and restart after an update of libc."""
 
 import pytest
 
@@ -8,6 +8,7 @@ from tests.support.lab.builds import built
 from tests.support.lab.collection import Ansible, installed
 from tests.support.lab.packages import released_wheelhouse
 from tests.support.lab.plays import play
+from tests.support.releases import VERSIONS
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -33,21 +34,22 @@ def ansible(lab, host, wheelhouse):
         "rostra_drain_seconds": 1,
     }
     controller = Ansible(lab, {"rostra_servers": {"hosts": {host.name: variables}}})
-    play(controller, "site", "-e", f"rostra_wheelhouse={released_wheelhouse(lab, '0.3.0')}")
+    play(controller, "site", "-e", f"rostra_wheelhouse={released_wheelhouse(lab, VERSIONS[0])}")
     packaged.start_application(host, "8080")
     return controller
 
 
-def test_upgrade_updates_the_redirect_and_names_the_proxies_that_need_a_restart(ansible, host):
+def test_upgrade_keeps_the_redirect(ansible, host):
     redirect = "-proxy-uid=rostra -uid=daemon -proxy-inbound-port=21000 -confirm"
     host.said("rostra", "connect", "redirect-traffic", *redirect.split())
     served_connection(host, 9191).close()
-    assert "s1 needs a restart of its proxies" in play(ansible, "upgrade").stdout
+    play(ansible, "upgrade")
     assert findings(host, "redirect") == [("healthy", "")]
     assert host.said("ls", "/etc/needrestart/conf.d") == "rostra.conf\n"
 
 
 def test_failed_restart_of_the_proxies_stays_in_maintenance_mode_until_the_next_run(ansible, host):
+    packaged.replace_libc(host)
     host.said("chmod", "-x", "/usr/lib/rostra-envoy/envoy")
     failed = ansible.play(*WITH_PROXIES, "-e", "rostra_upgrade_timeout=10")
     assert "maintenance mode is not ended" in failed.stdout, failed.stdout + failed.stderr

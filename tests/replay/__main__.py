@@ -5,18 +5,19 @@ from __future__ import annotations
 import argparse
 
 from tests.replay.differences import differences
-from tests.replay.recordings import ALL_SCENARIOS, RECORDED, load, play, record, releases_of
+from tests.replay.recordings import ALL_SCENARIOS, load, play, record, releases_of
+from tests.support.releases import VERSIONS
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.replay", description=__doc__)
     parser.add_argument("action", choices=("record", "compare"))
     parser.add_argument("--scenario", action="append", choices=ALL_SCENARIOS, help="default: all")
-    parser.add_argument("--release", action="append", choices=RECORDED, help="the recorded release (default: all)")
-    parser.add_argument("--against", choices=RECORDED, help="compare with this release, not with the current version")
+    parser.add_argument("--release", action="append", choices=VERSIONS, help="the recorded release (default: all)")
+    parser.add_argument("--against", choices=VERSIONS, help="compare with this release, not with the current version")
     options = parser.parse_args()
     for scenario in options.scenario or ALL_SCENARIOS:
-        versions = [version for version in releases_of(scenario) if version in (options.release or RECORDED)]
+        versions = [version for version in releases_of(scenario) if version in (options.release or VERSIONS)]
         if options.action == "record":
             for version in versions:
                 record(scenario, version)

@@ -19,6 +19,8 @@ class Entry:
     scenario: str
     releases: list[str]
     reason: str
+    #: A quotation from CHANGELOG.md: what the operator must do, or the change itself if it needs no step.
+    step: str
     #: Lines as `differences` returns them, in which `*` stands for any text.
     changes: list[str]
 

@@ -6,13 +6,9 @@ import json
 import sys
 from pathlib import Path
 
+from rostra.agent.routes import all_routes
 from rostra.cli.main import NOUNS, commands_of
 from tests.replay.facts import PRESENT, Facts
-
-try:
-    from rostra.agent.routes import all_routes
-except ImportError:  # before 0.2.0
-    from rostra.agent.http.app import all_routes
 
 
 def interface() -> dict[str, Facts]:
@@ -22,7 +18,7 @@ def interface() -> dict[str, Facts]:
             found[f"rostra {noun} {name}".strip()] = {
                 f"flag -{flag.name}": "switch" if flag.kind in ("switch", "choice") else "value"
                 for flag in command.all_flags
-                if not getattr(flag, "refusal", "") or flag.default
+                if not flag.refusal or flag.default
             }
     for route in all_routes():
         found[f"{route.method} {route.path}"] = {f"parameter {name}": PRESENT for name in sorted(route.query or ())}

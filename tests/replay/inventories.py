@@ -19,13 +19,6 @@ from tests.support.releases import COMMITS, RELEASES
 
 INVENTORIES = sorted((RELEASES / "inventories").iterdir())
 RECORDING = RELEASES / "inventories.json"
-#: The commit of each release that has the collection.
-COLLECTIONS = {"0.2.0": "2c254e89", "0.3.0": "b391e52f", **COMMITS}
-#: The results that older templates expect, as from an existing host without the switches of new hosts.
-_EXISTING_HOST = {
-    "rostra_offline_start": {"stdout": '{"mesh": null, "is_supported": true}'},
-    "rostra_host_defaults": {"stdout": '{"mesh": null, "http": null, "reconnect_timeout": null}'},
-}
 
 
 def render(collection: Path, inventory: Path, directory: Path) -> dict[str, Any] | None:
@@ -33,13 +26,10 @@ def render(collection: Path, inventory: Path, directory: Path) -> dict[str, Any]
     copy = directory / "collection"
     shutil.copytree(collection, copy)
     role = copy / "roles/rostra"
-    is_composed = not (role / "templates/rostra.json.j2").exists()
-    template = "lookup('template', 'rostra.json.j2', convert_data=false) | from_json"
-    value = "rostra_agent_config" if is_composed else template
     tasks = [
         {"set_fact": {"my": {"address": "{{ address }}"}, "cacheable": True}, "when": "address is defined"},
-        *([{"import_tasks": "validate.yml"}] if is_composed else []),
-        {"set_fact": {"rendered": f"{{{{ {value} }}}}"}, "vars": _EXISTING_HOST},
+        {"import_tasks": "validate.yml"},
+        {"set_fact": {"rendered": "{{ rostra_agent_config }}"}},
         {
             "copy": {
                 "content": "{{ dict(ansible_play_hosts"
@@ -60,7 +50,7 @@ def render(collection: Path, inventory: Path, directory: Path) -> dict[str, Any]
         print(done.stdout[-2000:], done.stderr[-2000:])
         return None
     rendered = json.loads((directory / "rendered.json").read_text())
-    return {host: _composed(one) if is_composed else one for host, one in rendered.items()}
+    return {host: _composed(one) for host, one in rendered.items()}
 
 
 def _composed(wanted: dict[str, Any]) -> dict[str, Any]:
@@ -79,7 +69,7 @@ def _knows_variables(collection: Path, inventory: Path) -> bool:
 
 def main() -> None:
     recording: dict[str, list[dict[str, Any]]] = {inventory.name: [] for inventory in INVENTORIES}
-    for release, commit in COLLECTIONS.items():
+    for release, commit in COMMITS.items():
         with tempfile.TemporaryDirectory() as scratch:
             archive = subprocess.check_output(["git", "-C", REPO, "archive", f"{commit}:deploy/ansible"])
             subprocess.run(["tar", "-xC", scratch], input=archive, check=True)

@@ -29,6 +29,7 @@ from string import Template
 from unittest.mock import patch
 
 from rostra.cli import main as cli
+from rostra.runtime.process import syscalls
 from tests.replay.facts import Facts, Result, facts_of, is_success, outcome
 from tests.replay.steps import Step, steps_of
 from tests.support.isolation import isolate
@@ -155,20 +156,12 @@ class Player:
     def _wait(self, name: str) -> Result:
         """Wait for a child process. One that does not end in time is killed, which its status shows."""
         pid = self._children.pop(name)
-        descriptor = _pidfd_open(pid)
+        descriptor = syscalls.pidfd_open(pid)
         if not select.select([descriptor], [], [], STEP_S_MAX)[0]:
             os.killpg(pid, signal.SIGKILL)
         os.close(descriptor)
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         return Result(status, Path(f"{name}.out").read_bytes(), Path(f"{name}.err").read_text())
-
-
-def _pidfd_open(pid: int) -> int:
-    if hasattr(os, "pidfd_open"):
-        return os.pidfd_open(pid)
-    from rostra.runtime.process import syscalls  # imported late: the player also runs releases that lack this module
-
-    return syscalls.pidfd_open(pid)
 
 
 def _assignments(text: str) -> dict[str, str]:

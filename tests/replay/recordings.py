@@ -10,7 +10,6 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from rostra.wire.feature_level import LEVEL
 from tests.replay.facts import Facts
 from tests.replay.steps import SCENARIOS, Step, steps_of
 from tests.support.processes import REPO, processes
@@ -19,19 +18,16 @@ from tests.support.releases import LEVELS, RELEASES, release
 #: The facts of each step by its name. A step that the release does not know has no facts.
 Recording = dict[str, Facts]
 
-#: The releases whose interfaces later versions keep.
-RECORDED = [version for version, level in LEVELS.items() if level >= 3]
 #: The list of commands and routes is recorded and compared like a scenario of this name.
 INTERFACE = "interface"
 ALL_SCENARIOS = [INTERFACE, *sorted(path.name for path in SCENARIOS.iterdir())]
-#: The feature levels of the scenarios that not every release can play.
-_SINCE = {"sites": 5, "unapplied": 5, "history": 6, "released": 7, "scripts": 8}
-_SINCE |= {f"level-{n}": n for n in range(7, LEVEL + 1)}
 TRANSCRIPTS = REPO / "build/replay"
 
 
 def releases_of(scenario: str) -> list[str]:
-    return [version for version in RECORDED if LEVELS[version] >= _SINCE.get(scenario, 0)]
+    """Return the releases that can play a scenario. One named `level-N` needs feature level N."""
+    since = int(scenario.removeprefix("level-")) if scenario.startswith("level-") else 0
+    return [version for version, level in LEVELS.items() if level >= since]
 
 
 def play(scenario: str, version: str = "") -> Recording:

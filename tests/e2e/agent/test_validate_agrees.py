@@ -30,7 +30,7 @@ VALUES = {
     "datacenter": ["east", "east.1"],
     "domain": ["example.", "a..b"],
     "log_level": ["info", "loud"],
-    "max_feature_level": [8, 1, 99],
+    "max_feature_level": [11, 10, 99],
     "node_networks": [["127.0.0.0/8"], ["127.0.0.0/33"]],
     "node_meta": [{"rack": "1"}, {"consul-rack": "1"}],
     "acl": [{"enabled": True, "tokens": {"initial_management": "text"}}, {"default_policy": "maybe"}],

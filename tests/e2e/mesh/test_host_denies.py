@@ -19,7 +19,7 @@ from tests.support.every_proxy import EveryProxy
 from tests.support.mesh.connections import UPGRADE, echoes, gets_closed
 from tests.support.mesh_entries import entry
 from tests.support.processes import ROSTRA, ProcessCluster, eventually, free_port
-from tests.support.releases import release
+from tests.support.releases import VERSIONS, release
 from tests.support.traffic import (
     ONE_THREAD,
     App,
@@ -245,8 +245,8 @@ def test_proxies_for_which_the_agent_has_no_snapshot(processes):
 
 @needs_envoy
 @pytest.mark.long
-def test_proxies_of_a_release_without_host_denies_obey_and_its_agent_does_not_start(processes):
-    previous = release("0.5.0.dev0", processes.directory / "previous")
+def test_proxies_of_an_earlier_release_obey_also_after_the_agent_has_stopped(processes):
+    previous = release(VERSIONS[0], processes.directory / "previous")
     data = processes.directory / "data"
     processes.start([*ROSTRA, "connect", "proxies", f"-data-dir={data}"], env=previous)
     eventually("the unit runs", (data / "proxies.lock").exists, 30)
@@ -263,15 +263,13 @@ def test_proxies_of_a_release_without_host_denies_obey_and_its_agent_does_not_st
         assert all(map(gets_closed, streams))
         assert "host deny web => *" in agent.rostra("mesh", "check", "web", "db").out
         agent.process.stop()
-        refused = processes.rostra("agent", f"-data-dir={data}", f"-bind={agent.host}", *agent.ports.flags, **previous)
-        assert "format 2" in refused.err
         assert {"db", "api"}.isdisjoint(map(responder, upstreams))
 
 
 @pytest.mark.long
 @pytest.mark.skipif(not IS_HERE, reason="needs Ansible: the extra `lab`")
 def test_the_play_works_without_servers_and_names_unreachable_hosts(processes, tmp_path, monkeypatch, capsys):
-    cluster = ProcessCluster(processes, ["s1"], ["c1"], "-max-feature-level=7")
+    cluster = ProcessCluster(processes, ["s1"], ["c1"])
     cluster.start("c1")
     agent = cluster.agents["c1"]
     eventually("the agent responds", lambda: agent.api.get(f"{DENY}&local").status == 200, 30)
@@ -291,8 +289,7 @@ def test_the_play_works_without_servers_and_names_unreachable_hosts(processes, t
         variables = f"rostra_block_source=web rostra_block_{variable}"
         return ansible.run("ansible-playbook", "-i", inventory, "rostra.rostra.block", "-e", variables, *flags)
 
-    assert "max_feature_level = 7" in play("force=false").stdout
-    done = play("force=true")
+    done = play("state=present")
     assert done.returncode != 0
     assert "s1 could not be reached" in done.stdout, done.stdout
     assert "changed: [c1]" in done.stdout, done.stdout
@@ -305,7 +302,7 @@ def test_the_play_works_without_servers_and_names_unreachable_hosts(processes, t
     settings = {"data_dir": str(agent.data_dir), "bind_addr": agent.host, "client_addr": agent.host}
     (directory / "a.json").write_text(json.dumps(settings | {"ports": {"http": agent.ports.http}}))
     monkeypatch.setattr(local_agent, "CONFIG_DIR", str(directory))
-    assert main(["intention", "block", "-force", f"-http-addr={agent.api.address}", "a", "b"]) == 0, capsys.readouterr()
+    assert main(["intention", "block", f"-http-addr={agent.api.address}", "a", "b"]) == 0, capsys.readouterr()
 
 
 @needs_envoy

@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from rostra.runtime.tls.secret import generate_secret
 from tests.support.hosts.doctor import why_not, write_certificate
 from tests.support.processes import ROSTRA, Api, Done, Ports, Process, Processes, eventually, free_port, new_host, run
-from tests.support.releases import release
+from tests.support.releases import VERSIONS, release
 from tests.support.slow_sync import SlowSync, compiled
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
@@ -348,10 +348,10 @@ def an_agent_that_hangs(hosts: Hosts) -> Iterator[Look]:
         hosts.running["c1"].send(signal.SIGCONT)
 
 
-@fault("agent-version", "the agent runs 0.1.0")
+@fault("agent-version", f"the agent runs {VERSIONS[-1]}")
 def an_agent_that_was_not_restarted_after_an_upgrade(hosts: Hosts) -> Iterator[Look]:
     hosts.configure("old", hosts.settings("old"))
-    with hosts.run("old", release("0.1.0", hosts.directory)):
+    with hosts.run("old", release(VERSIONS[-1], hosts.directory)):
         yield Look("old")
 
 

@@ -14,20 +14,12 @@ import pytest
 
 import rostra
 from rostra.runtime.storage.data_files import FILES
-from tests.support.releases import HELD_VERSIONS, LEVELS, release, run_in
+from tests.support.releases import LEVELS, VERSIONS, release, run_in
 
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.parametrize("version", HELD_VERSIONS)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.parametrize("version", VERSIONS)]
 
 #: The fields, format markers and essential files that a held node does not write, each with its feature level.
 GATED = {
-    "TokenRow.subject": 7,
-    "consul-agent.json": 6,
-    "host-denies.json": 8,  # unless root passes -force
-    "Attachment.owns_ports": 7,
-    "Attachment.moved_ports": 7,
-    "service-resolver.CloseStaleConnections": 8,
-    "AllowPreflight": 8,  # in every JWT requirement
-    "Providers.VerifyClaims.Word": 8,
     "proxy-defaults.RouteDefaults": 12,
     "service-defaults.RouteDefaults": 12,
     "http-route.Rules.Filters.CORS": 12,
@@ -37,15 +29,9 @@ GATED = {
     "tcp-route.Filters": 12,
 }
 #: The fields that a held node does write, because the releases skip unknown keys of these files.
-IGNORED = {"Wanted.handovers", "CheckSpec.enable_flap_damping"}
+IGNORED = {"CheckSpec.enable_flap_damping"}
 #: The keys of a definition that are accepted only if they are empty, and are never stored.
 NEVER_STORED = (".ai",)
-#: The present paths of the modules with a format marker, by their paths before 0.5.0.
-MOVED = {
-    "runtime/data_directory.py": "runtime/storage/data_directory.py",
-    "server/state/entry.py": "server/state/engine/entry.py",
-    "server/state/snapshot.py": "server/state/engine/snapshot.py",
-}
 MARKER = re.compile(r"^(?:FORMAT|MAGIC) = .*", re.MULTILINE)
 FIELDS = """
 import dataclasses, json
@@ -53,10 +39,7 @@ from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.definitions.schema import SERVICE
 from rostra.agent.proxies.supervisor import Wanted
 from rostra.mesh.entries import KINDS
-try:
-    from rostra.server.state.engine.rows import CheckRow, ServiceRow
-except ImportError:  # before 0.5.0
-    from rostra.server.state.rows import CheckRow, ServiceRow
+from rostra.server.state.engine.rows import CheckRow, ServiceRow
 
 def paths(prefix, schema):
     yield prefix
@@ -75,7 +58,7 @@ print(json.dumps(found))
 def ungated(additions: set[str], version: str) -> set[str]:
     """Return the additions that a node held at this version could write. A gated field covers its own fields."""
     gated = tuple(f"{name}." for name, level in GATED.items() if level > LEVELS[version])
-    return {name for name in additions if not f"{name.rpartition('.JWT.')[2]}.".startswith(gated)}
+    return {name for name in additions if not f"{name}.".startswith(gated)}
 
 
 def sources(package: Path) -> dict[str, str]:
@@ -96,7 +79,7 @@ def test_release_knows_the_fields_of_registrations_and_configuration_entries(ver
 
 def test_format_markers_are_those_of_the_release(version: str, released: dict[str, str]) -> None:
     ours = sources(Path(rostra.__file__).parent)
-    markers = {MOVED.get(name, name): found for name, text in released.items() if (found := MARKER.findall(text))}
+    markers = {name: found for name, text in released.items() if (found := MARKER.findall(text))}
     assert "runtime/storage/data_directory.py" in markers
     changed = {name for name, found in markers.items() if MARKER.findall(ours.get(name, "")) != found}
     assert ungated(changed, version) == set()

@@ -6,7 +6,6 @@ import re
 import shutil
 from collections.abc import Mapping
 from contextlib import closing
-from itertools import groupby
 
 import pytest
 
@@ -14,7 +13,7 @@ from rostra.wire.feature_level import LEVEL
 from tests.support.hosts.rebuild import secrets_in
 from tests.support.mesh.two_services import register
 from tests.support.processes import Agent, EchoServer, Ports, ProcessCluster, Processes, eventually
-from tests.support.releases import HELD_VERSIONS, LEVELS, PREVIOUS_LEVEL_VERSION, release, versions_with_long
+from tests.support.releases import LEVELS, PREVIOUS_LEVEL_VERSION, VERSIONS, release
 from tests.support.upgrades.data import (
     COMMON_READS,
     SECURED_READS,
@@ -31,7 +30,6 @@ from tests.support.upgrades.fleet import CLIENTS, NEW, SERVERS, Fleet
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 PREVIOUS_LEVEL = LEVELS[PREVIOUS_LEVEL_VERSION]
-FIRST_OF_EACH_LEVEL = [next(same) for _, same in groupby(HELD_VERSIONS, LEVELS.get)]
 UNREADABLE = re.compile(r"^.*(?:cannot read|damaged|Traceback|newer (?:version|Rostra)).*$", re.MULTILINE)
 
 
@@ -53,7 +51,7 @@ def force_raft_snapshot(server: Agent, token: str = "") -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", FIRST_OF_EACH_LEVEL)
+@pytest.mark.parametrize("version", VERSIONS)
 def test_three_held_servers_take_writes_and_go_back_under_load(processes: Processes, version: str) -> None:
     fleet = Fleet(processes, version)
     agents = fleet.cluster.agents
@@ -68,7 +66,7 @@ def test_three_held_servers_take_writes_and_go_back_under_load(processes: Proces
         assert UNREADABLE.findall(agent.process.log) == []
 
 
-@pytest.mark.parametrize("version", versions_with_long(PREVIOUS_LEVEL_VERSION, among=HELD_VERSIONS))
+@pytest.mark.parametrize("version", VERSIONS)
 def test_release_reads_the_files_that_held_nodes_wrote(processes: Processes, version: str) -> None:
     old = release(version, processes.directory)
     ports = Ports.free("127.0.0.1")

@@ -1,10 +1,9 @@
-"""This version accepts, and starts with, the agent configurations that earlier releases' tests and docs used.
+"""This version accepts, and starts with, the documented agent configurations that the supported releases accepted.
 
-`tests/releases/configurations/` has one file per release, with one configuration per line: where it was used
-(`source`), the agent's `flags`, and its `files`. `$DIR` stands for a temporary directory and `$ENCRYPT` for a cluster
-secret. Configurations that differ only in addresses, ports, node names or secrets are listed once, under the oldest
-release. Those that the release itself refused are left out. `-encrypt` is added for hosts that relied on an enrolled
-data directory. `validate_only` gives the reason why an agent cannot start with that configuration alone.
+`tests/releases/configurations/` has one file per release, with one configuration per line: the agent's `flags` and its
+`files`. `$DIR` stands for a temporary directory and `$ENCRYPT` for a cluster secret. Configurations that differ only in
+addresses, ports, node names or secrets are listed once, under the oldest release. `validate_only` gives the reason why
+an agent cannot start with that configuration alone.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ CONFIGURATIONS = {
     for number, line in enumerate(path.read_text().splitlines(), 1)
 }
 STARTED = [name for name, one in CONFIGURATIONS.items() if "validate_only" not in one]
-BATCHES = 6
+BATCHES = 2
 #: The file that `rostra tls` makes for each key that names one.
 TLS_FILES = {
     "ca_file": "consul-agent-ca.pem",

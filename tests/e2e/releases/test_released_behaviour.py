@@ -1,10 +1,9 @@
-"""Behaviour that programs rely on, and that a replay cannot record. With `-m long`, a release passes the same tests."""
+"""Behaviour that programs rely on, and that a replay cannot record."""
 
 from __future__ import annotations
 
 import json
 import shutil
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -13,12 +12,8 @@ from http.client import HTTPConnection
 import pytest
 
 from tests.support.processes import ROSTRA, Api, Process, ProcessCluster, Processes, eventually
-from tests.support.releases import release
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
-
-#: Longer than the time after which the reads of lock holders fail.
-OUTAGE_S = 12
 
 
 @dataclass
@@ -27,26 +22,24 @@ class Site:
 
     processes: Processes
     cluster: ProcessCluster
-    release_env: dict[str, str]
     server: Process | None = None
 
     def start_server(self) -> None:
         flags = [flag for flag in self.cluster.agents["s3"].argv[1:] if flag != "-server"]
-        self.server = self.processes.start([*ROSTRA, "server", *flags], env=self.release_env)
+        self.server = self.processes.start([*ROSTRA, "server", *flags])
 
 
-@pytest.fixture(scope="module", params=["current", pytest.param("0.4.0.dev0", marks=pytest.mark.long)])
-def running(request, module_processes):
+@pytest.fixture(scope="module")
+def running(module_processes):
     processes = module_processes
-    env = {} if request.param == "current" else release(request.param, processes.directory)
     cluster = ProcessCluster(processes, ["s1", "s2", "s3"], ["c1"])
-    cluster.start(env=env)
+    cluster.start()
     cluster.wait_until_healthy()
-    site = Site(processes, cluster, env)
+    site = Site(processes, cluster)
     cluster.agents["s3"].process.stop()
     site.start_server()
     eventually("its socket exists", (processes.directory / "s3/server/core.sock").exists, 20)
-    cluster.start("s3", env=env)
+    cluster.start("s3")
     yield site
     site.server.stop()
     for agent in cluster.agents.values():
@@ -101,8 +94,6 @@ def test_every_modify_index_selects_its_version_for_a_purge(site, selection):
         assert "c2VjcmV0" not in api.get(f"/v1/rostra/history/kv/{prefix}key").text
 
 
-# The release erases the version in force at any index.
-@pytest.mark.parametrize("running", ["current"], indirect=True)
 def test_purge_by_an_index_that_the_key_never_had_only_warns(site):
     api = site.cluster.agents["c1"].api
     eventually("history is enabled", lambda: api.put("/v1/rostra/history/prefix/app/").status == 200)
@@ -154,12 +145,8 @@ def test_watches_of_configuration_outlast_an_outage_and_those_of_locks_fail(site
         holders = {(name, path): watch(name, path) for name in ("c1", "s1") for path in of_locks}
         site.server.stop()
         cluster.agents["s2"].process.stop()
-        if site.release_env:  # it lets lock holders wait too
-            ends_at = time.monotonic() + OUTAGE_S
-            eventually("the outage has lasted", lambda: time.monotonic() > ends_at, 2 * OUTAGE_S)
-        else:
-            assert statuses(holders) == dict.fromkeys(holders, 500)
-        cluster.start("s2", env=site.release_env)
+        assert statuses(holders) == dict.fromkeys(holders, 500)
+        cluster.start("s2")
         eventually("writes work again", lambda: api.write_key("config/a", "new") and api.write_key("config/b", ""), 40)
 
         assert statuses(watchers) == dict.fromkeys(watchers, 200)

@@ -12,14 +12,12 @@ import pytest
 from rostra.server.state.commands import COMMANDS
 from rostra.server.state.discovery.catalog import Deregister
 from rostra.server.state.discovery.health_guard import SetGuard
-from rostra.server.state.discovery.health_guard_decision import GUARD_SINCE
 from rostra.server.state.key_value.kv import DeleteKey
 from rostra.server.state.membership.cluster import Bootstrap, RaiseLevel, ReapTombstones
 from rostra.server.state.mesh.intention import DeleteIntention, SetIntention
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
-from rostra.wire.codec import encode_value
 from rostra.wire.feature_level import newer_fields
 from tests.support.entries import apply, encode_entry
 from tests.support.releases import LEVELS, VERSIONS, release, run_in
@@ -49,13 +47,11 @@ for entry in msgpack.unpackb(sys.stdin.buffer.read()):
 sys.stdout.buffer.write(msgpack.packb([chunk for chunk in store.capture() if chunk]))
 """
 LOAD = """
-import contextlib, inspect, msgpack, pkgutil, sys
-for module in ("capture", "snapshot", "engine.snapshot"):  # before 0.2.0, before 0.5.0, and since
-    with contextlib.suppress(ImportError):
-        Loader = pkgutil.resolve_name(f"rostra.server.state.{module}:Loader")
+import msgpack, sys
+from rostra.server.state.engine.snapshot import Loader
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
-loader, store = Loader(Tables()) if inspect.signature(Loader).parameters else Loader(), Store()
+loader, store = Loader(Tables()), Store()
 for chunk in msgpack.unpackb(sys.stdin.buffer.read()):
     loader.feed(chunk)
 loader.finish()
@@ -121,7 +117,7 @@ def test_release_reaches_the_same_state_and_reads_ours_at_its_feature_level(vers
     assert tables(msgpack.unpackb(run_in(old, LOAD, msgpack.packb(ours)))) == tables(ours)
 
 
-@pytest.mark.parametrize("version", [one for one, level in LEVELS.items() if level >= GUARD_SINCE])
+@each_release
 def test_release_holds_the_same_instances_without_settings_of_the_health_guard(version: str, tmp_path: Path) -> None:
     commands = [SAMPLES[Bootstrap.kind], RaiseLevel(LEVELS[version]), SetGuard(50)]
     commands += [*map(instance, range(5)), *map(report, range(5))]
@@ -133,10 +129,3 @@ def test_release_holds_the_same_instances_without_settings_of_the_health_guard(v
     assert not store.tables.guard.rows
     theirs = msgpack.unpackb(run_in(release(version, tmp_path), APPLY, msgpack.packb(log)))
     assert tables(theirs) == tables(captured(store))
-
-
-@each_release
-def test_only_newer_versions_know_the_command_that_raises_the_feature_level(version: str, tmp_path: Path) -> None:
-    kind, _ = encode_value(RaiseLevel(3))
-    known = json.loads(run_in(release(version, tmp_path), KNOWN))
-    assert (kind in known["commands"]) == (known["level"] >= RaiseLevel.since)

@@ -7,10 +7,12 @@ from collections.abc import Iterator
 import pytest
 
 from tests.replay.described import mismatches
-from tests.replay.differences import ENTRIES, differences, entries, matches, problems
+from tests.replay.differences import ENTRIES, differences, entries, problems
 from tests.replay.facts import Facts, Result, facts_of, is_success
-from tests.replay.recordings import ALL_SCENARIOS, INTERFACE, RECORDED, load, play, releases_of, target_of
+from tests.replay.recordings import ALL_SCENARIOS, INTERFACE, load, play, releases_of, target_of
 from tests.replay.steps import Step, steps_of
+from tests.support.processes import REPO
+from tests.support.releases import VERSIONS
 
 pytestmark = pytest.mark.slow
 
@@ -25,10 +27,6 @@ NEVER_SUCCEED = {
     "they always get 404, as in Consul without these features": [
         "GET /v1/internal/ui/metrics-proxy/{name}",
         "GET /v1/operator/utilization",
-    ],
-    "this release only refuses requests about other sites": [
-        "* /v1/peering/* in 0.2.0",
-        "GET /v1/internal/federation-state/{name} in 0.2.0",
     ],
     "it needs an identity provider; see test_login.py": ["POST /v1/acl/oidc/*"],
     "it needs a real Consul; see test_migrate.py": ["rostra migrate cluster"],
@@ -87,6 +85,13 @@ def test_entries_have_a_reason_and_name_recordings_that_exist() -> None:
         assert set(entry.releases) <= set(releases_of(entry.scenario)), entry
 
 
+def test_each_entry_quotes_its_step_from_a_later_section_of_the_changelog() -> None:
+    changelog = " ".join((REPO / "CHANGELOG.md").read_text().split())
+    for entry in entries():
+        later_sections = changelog[: changelog.index(f"## {entry.releases[-1]} ")]
+        assert later_sections.count(entry.step) == 1, f"CHANGELOG.md must contain this once: {entry.step}"
+
+
 @pytest.mark.parametrize("scenario", [name for name in ALL_SCENARIOS if name != INTERFACE])
 def test_recordings_have_the_steps_of_their_scenario(scenario: str) -> None:
     names = [step.name for step in steps_of(scenario) if step.is_recorded]
@@ -96,7 +101,7 @@ def test_recordings_have_the_steps_of_their_scenario(scenario: str) -> None:
 
 def test_every_command_and_route_is_recorded_with_success_and_every_route_with_narrow_tokens() -> None:
     never_succeed = []
-    for version in RECORDED:
+    for version in VERSIONS:
         interface = set(load(INTERFACE, version))
         steps = list(recorded_steps(version))
         assert interface - {target for target, _, _ in steps} == set(), version
@@ -108,36 +113,18 @@ def test_every_command_and_route_is_recorded_with_success_and_every_route_with_n
             for target, step, facts in steps
             if step.verb == "start" or ("status" in facts and is_success(int(facts["status"].split()[0])))
         }
-        never_succeed += [f"{name} in {version}" for name in sorted(interface - succeed)]
-    excepted = [name if " in " in name else f"{name} in *" for names in NEVER_SUCCEED.values() for name in names]
+        never_succeed += sorted(interface - succeed)
+    excepted = [name for names in NEVER_SUCCEED.values() for name in names]
     assert problems(never_succeed, excepted) == []
 
 
-@pytest.mark.parametrize(
-    ("scenario", "change"),
-    [
-        ("secured", "*acl token update * => shows *['p1', 'p2'] -> ['p2']"),
-        ("secured", "*CONSUL_HTTP_TOKEN_FILE=missing.token * => status: 0 -> 1"),
-        ("secured", "*-token=$MANAGEMENT -token-file=narrow.token * => status: 0 -> 1"),
-        ("secured", "*/v1/connect/ca/configuration => as operator-read: 200 -> 403"),
-        ("secured", "*mesh-gateway* => as service-write: 200 -> 403"),
-        ("secured", "*shortsecret* => status: 200 -> 500"),
-        ("secured", "*ci-token* => status: 200 -> 500"),
-        ("secured", "*DELETE /v1/acl/token/$JOB => status: 200 -> 500"),
-        ("secured", "*PUT /v1/txn * => as anonymous: 403 -> 409"),
-        ("secured", "*/v1/connect/intentions/match* => status: 200 -> 403"),
-        ("secured", "*value-for-block* => status: 200 -> 500"),
-        ("secured", "*kv get -recurse text/lines => shows *"),
-        ("secured", "*traffic status nothing => status: 0 -> 1"),
-        ("secured", "*ca rotate -plan => table Root *: present -> missing"),
-        ("secured", "*proxy status* => table * Leaf ends: present -> missing"),
-        ("offline", "*gateway-without-port.hcl => status: 0 -> 1"),
-        ("offline", "*wan-cidrs.hcl => status: 0 -> 1"),
-    ],
-)
-def test_known_break_between_two_releases_is_noticed(scenario: str, change: str) -> None:
-    found = differences(load(scenario, "0.2.0.dev0"), load(scenario, "0.3.0.dev0"))
-    assert any(matches(change, line) for line in found)
+@pytest.mark.parametrize("fact", ["status", "as ", "shows ", "header ", "field ", "table ", "label "])
+def test_each_kind_of_recorded_fact_is_compared(fact: str) -> None:
+    recorded = load("secured", VERSIONS[-1])
+    step, name = next((step, name) for step, facts in recorded.items() for name in facts if name.startswith(fact))
+    changed = recorded | {step: recorded[step] | {name: "after"}}
+    recorded[step][name] = "before"
+    assert differences(recorded, changed) == [f"{step} => {name}: before -> after"]
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,7 @@ import pytest
 
 from rostra import __version__
 from rostra.runtime.tls.secret import generate_secret
-from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
-from tests.support.marks import long_except
+from rostra.wire.feature_level import LEVEL
 from tests.support.mesh.two_services import register
 from tests.support.processes import EchoServer, ProcessCluster, Processes, eventually
 from tests.support.releases import LEVELS, PREVIOUS_LEVEL_VERSION, VERSIONS, release
@@ -21,90 +20,78 @@ from tests.support.upgrades.fleet import CLIENTS, NEW, SERVERS, Fleet
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
+PREVIOUS_LEVEL = LEVELS[PREVIOUS_LEVEL_VERSION]
+#: An entry that needs this version's feature level.
+NEW_ENTRY = {"Kind": "service-defaults", "Name": "api", "Protocol": "http", "RouteDefaults": {"RequestTimeout": "1s"}}
+
+
+def outdated(name: str) -> str:
+    return f"{name} runs {PREVIOUS_LEVEL_VERSION}, which supports feature level {PREVIOUS_LEVEL}"
+
 
 @pytest.mark.long
 def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(processes: Processes) -> None:
-    fleet = Fleet(processes, "0.1.0")
+    fleet = Fleet(processes, PREVIOUS_LEVEL_VERSION)
     agents = fleet.cluster.agents
 
     def is_held_up() -> bool:
         """On a busy machine an old server may win the lead back meanwhile."""
         fleet.cluster.lead("s1")
-        assert fleet.features("s1")["Level"] == FIRST_LEVEL
-        shown = agents["s1"].said("operator", "feature", "list")
-        assert "s2 runs 0.1.0, which supports feature level 2: upgrade it; s3 runs 0.1.0" in shown
-        status, why = fleet.fire("s1")
-        assert status == 409
-        assert "this cluster is at 2: s2 runs 0.1.0, which supports feature level 2: upgrade it" in why
-        saved = agents["s1"].api.get("/v1/snapshot")
-        put = agents["s1"].api.put("/v1/snapshot", saved.body)
-        assert saved.status == 200
-        assert put.status == 409
-        assert "state.stage needs level 3" in put.text
+        assert fleet.features("s1")["Level"] == PREVIOUS_LEVEL
+        assert f"{outdated('s2')}: upgrade it; {outdated('s3')}" in agents["s1"].said("operator", "feature", "list")
+        refused = agents["s1"].api.put("/v1/config", NEW_ENTRY)
+        assert refused.status == 409
+        assert f"this cluster is at {PREVIOUS_LEVEL}: {outdated('s2')}: upgrade it" in refused.text
         return True
 
     with fleet.under_load():
         fleet.change(NEW, "c1")  # an agent before the servers
-        refused = agents["c1"].rostra("operator", "feature", "list")
-        assert refused.status == 1
-        assert "upgrade the servers" in refused.err
-        status, why = fleet.fire("c1")
-        assert status == 409
-        assert "event.fire needs level 3: upgrade server s" in why
-        history = agents["c1"].api.get("/v1/rostra/history/kv/a")
-        assert history.status == 409
-        assert "upgrade" in history.text
-        saved = agents["c1"].api.get("/v1/snapshot")  # it knows no streams of bytes
-        assert saved.status == 400
-        assert "runs version 0.1.0, which does not support this" in saved.text
+        assert agents["c1"].api.put("/v1/config", NEW_ENTRY).status != 200
 
         fleet.change(NEW, "s1")
         eventually("a new leader says who holds it up", is_held_up, 20)
         fleet.change(fleet.old, "s1")  # and back: nothing new is in its log
 
         fleet.change(NEW, "s1", "s2", "s3")
-        eventually("an event can be fired", lambda: fleet.fire("c1")[0] == 200)
+        eventually("the entry can be written", lambda: agents["c1"].api.put("/v1/config", NEW_ENTRY).status == 200)
         # Each server tells the level that it knows: a follower learns of a new one a moment after the leader.
         eventually("the level at the agent's server", lambda: fleet.features("c1")["Level"] == LEVEL)
         assert "false" not in agents["c1"].said("operator", "feature", "list")
         # c2 stays as it is: an agent that is upgraded after the servers
 
 
-def upgrade_with_rollbacks(fleet: Fleet, version: str) -> None:
-    """Upgrade every node. Successive releases alternate between servers first and client agents first."""
-    order = [*CLIENTS, *SERVERS] if VERSIONS.index(version) % 2 else [*SERVERS, *CLIENTS]
-    knows_levels = LEVELS[version] > FIRST_LEVEL  # and events; another test covers 0.1.0
+def upgrade_with_rollbacks(fleet: Fleet, order: list[str]) -> None:
+    """Upgrade every node in this order. The first two, and one server, go back once on the way."""
     for name in order:
         fleet.change(NEW, name)
         if name == "s1":
             fleet.lead("s1")  # old followers apply what a new leader writes
-            if knows_levels:
-                assert fleet.fire("c2")[0] == 200
+            assert fleet.cluster.agents["c2"].api.put("/v1/event/fire/deploy").status == 200
         if name in ("s1", *order[:2]):  # and back again, while the level has not risen
             fleet.change(fleet.old, name)
             fleet.change(NEW, name)
-        if name == "s3" and knows_levels:
+        if name == "s3":
             eventually("c2 reports the new level", lambda: fleet.features("c2")["Level"] == LEVEL)
     eventually("the level has risen", lambda: fleet.features("s1")["Level"] == LEVEL)
 
 
-@pytest.mark.parametrize("version", long_except(VERSIONS[:-2], "0.2.0"))
+@pytest.mark.parametrize("version", VERSIONS)
 def test_rolling_upgrade_and_rollback_lose_nothing(processes: Processes, version: str) -> None:
     fleet = Fleet(processes, version)
     with fleet.under_load():
-        upgrade_with_rollbacks(fleet, version)
+        upgrade_with_rollbacks(fleet, [*SERVERS, *CLIENTS])
 
 
 @pytest.mark.long
 @pytest.mark.alone
-@pytest.mark.parametrize("version", VERSIONS[-2:])
-def test_an_upgrade_under_full_load_loses_nothing(processes: Processes, version: str) -> None:
-    fleet = Fleet(processes, version, has_full_load=True)
+@pytest.mark.parametrize("order", [SERVERS + CLIENTS, CLIENTS + SERVERS], ids=["servers first", "clients first"])
+def test_an_upgrade_under_full_load_loses_nothing(processes: Processes, order: list[str]) -> None:
+    fleet = Fleet(processes, VERSIONS[-1], has_full_load=True)
     with fleet.under_load():
-        upgrade_with_rollbacks(fleet, version)
+        upgrade_with_rollbacks(fleet, order)
 
 
-@pytest.mark.parametrize("version", long_except(VERSIONS, PREVIOUS_LEVEL_VERSION))
+@pytest.mark.parametrize("version", VERSIONS)
 def test_old_and_new_proxies_work_with_both_servers_and_fail_closed_on_l7_rules(
     processes: Processes, version: str
 ) -> None:
@@ -122,7 +109,7 @@ def test_old_and_new_proxies_work_with_both_servers_and_fail_closed_on_l7_rules(
 
         meshes[0].intend("allow")
         eventually("both instances", lambda: len(c2.api.get("/v1/health/connect/api?passing").json()) == 2)
-        eventually("servers that know no entries serve both", lambda: greetings() == {True})
+        eventually("the old server serves both", lambda: greetings() == {True})
         cluster.agents["s1"].process.stop()
         cluster.start("s1", env=NEW)
         resolver = {"Kind": "service-resolver", "Name": "api", "Redirect": {"Service": "nowhere"}}
@@ -146,12 +133,9 @@ def test_server_below_the_feature_level_is_refused_with_the_reason(processes: Pr
         secret,
         ports=server.ports,
         data_dir=processes.directory / "s2",
-        env=release("0.1.0", processes.directory),
+        env=release(PREVIOUS_LEVEL_VERSION, processes.directory),
     )
-    why = (
-        f"s2 runs 0.1.0, which supports feature level 2, and this cluster is at {LEVEL}:"
-        f" install {__version__} or a newer version"
-    )
+    why = f"{outdated('s2')}, and this cluster is at {LEVEL}: install {__version__} or a newer version"
     eventually("it is told", lambda: why in late.process.log)
     waiting = server.api.get("/v1/operator/raft/configuration").json()["Waiting"]
     assert [(row["Node"], why in row["Problem"]) for row in waiting] == [("s2", True)]

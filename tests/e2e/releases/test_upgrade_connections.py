@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import json
 import signal
 import socket
 import sys
@@ -11,12 +9,11 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from rostra.agent.envoy.admin import ask_admin
 from rostra.agent.xds.program import find_envoy
 from tests.support.mesh_entries import entry
 from tests.support.processes import EchoServer, eventually, free_port, new_host
-from tests.support.releases import release
-from tests.support.traffic import ONE_THREAD, App, ask, caller, calling, heard, needs_envoy, reaches, serve, write
+from tests.support.releases import VERSIONS, release
+from tests.support.traffic import ONE_THREAD, App, caller, calling, heard, needs_envoy, reaches, serve, write
 from tests.support.websockets import count_echoes, open_websockets
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.long, needs_envoy]
@@ -87,50 +84,18 @@ def start_release(processes, version):
     return unit, agent, upgrade
 
 
-def test_upgrade_replaces_no_tcp_listener_until_envoy_is_reloaded(processes):
-    unit, agent, upgrade = start_release(processes, "0.6.0")
-
-    def proxies():
-        found = [one for one in agent.api.get("/v1/agent/connect/proxies").json() if "envoy" in one["Engines"]]
-        assert all(one["Envoy"] and one["Envoy"]["Current"] for one in found)
-        return found
-
-    def filter_chains():
-        directories = sorted({agent.data_dir / "envoy" / one["Envoy"]["Name"] for one in proxies()})
-        dumps = [asyncio.run(ask_admin(one, "config_dump", resource="dynamic_listeners")) for one in directories]
-        listeners = [one for dump in dumps for one in json.loads(dump)["configs"] if "active_state" in one]
-        return {one["name"]: one["active_state"]["listener"]["filter_chains"] for one in listeners}
-
-    def earlier_envoys():
-        return [one for one in proxies() if any("before 0.7.0" in note for note in one["Notes"])]
-
-    with ExitStack() as stack:
-        _, tcp = register_services(agent, stack)
-        eventually("TCP is served", lambda: all(heard(at) == b"db" for at in tcp), 10)
-        connections = [stack.enter_context(socket.create_connection(at, 60)) for at in tcp]
-        assert [one.recv(2) for one in connections] == [b"db"] * 3
-        before = eventually("Envoy is configured", filter_chains)
-
-        upgrade()
-
-        eventually("the agent serves the Envoys", lambda: proxies() and earlier_envoys() == proxies(), 20, 0.2)
-        assert eventually("Envoy is configured", filter_chains) == before
-        unit.send(signal.SIGHUP)
-        eventually("the Envoys are replaced", lambda: unit.log.count("Envoy has taken over") >= 3, 20)
-        eventually("the note is gone", lambda: not earlier_envoys(), 10, 0.2)
-        assert [heard(at) for at in tcp] == [b"db"] * 3
-        for connection in connections:
-            connection.sendall(b"x")
-            assert connection.recv(1) == b"x"
+def serves_all_envoys(agent):
+    envoys = [one["Envoy"] for one in agent.api.get("/v1/agent/connect/proxies").json() if "envoy" in one["Engines"]]
+    return envoys and all(one and one["Current"] for one in envoys)
 
 
-def test_upgrade_closes_no_connection_and_fails_no_request(processes):
-    unit, agent, upgrade = start_release(processes, "0.4.0")
+@pytest.mark.parametrize("version", VERSIONS)
+def test_upgrade_closes_no_connection_and_fails_no_request(processes, version):
+    unit, agent, upgrade = start_release(processes, version)
     with ExitStack() as stack:
         http, tcp = register_services(agent, stack)
         for at in http:
             reaches(at, "app")
-            assert ask(at, method="QUERY2").headers["x-rostra-reason"] == "http1.codec_error"
         eventually("TCP is served", lambda: all(heard(at) == b"db" for at in tcp), 10)
         websockets = [one for at in http for one in open_websockets(stack, at, 1)]
         connections = [stack.enter_context(socket.create_connection(at, 60)) for at in tcp]
@@ -138,12 +103,7 @@ def test_upgrade_closes_no_connection_and_fails_no_request(processes):
         results = [stack.enter_context(calling(at, 0.05, "POST")) for at in http]
 
         upgrade()
-        # Only the new listeners let this method reach the application.
-        eventually(
-            "the listeners are replaced",
-            lambda: not any(ask(at, method="QUERY2").headers["x-rostra-reason"] for at in http),
-            20,
-        )
+        eventually("the new agent has configured the Envoys", lambda: serves_all_envoys(agent), 20, 0.2)
         unit.send(signal.SIGHUP)
         eventually("the Envoys are replaced", lambda: unit.log.count("Envoy has taken over") >= 3, 20)
         assert count_echoes(websockets) == 3

@@ -20,7 +20,7 @@ from tests.support.processes import (
     Processes,
     eventually,
 )
-from tests.support.releases import LEVEL_1, LEVELS, PREVIOUS_LEVEL_VERSION, VERSIONS, release, versions_with_long
+from tests.support.releases import VERSIONS, release
 from tests.support.upgrades.data import (
     COMMON_READS,
     ISSUER_KEY,
@@ -36,11 +36,8 @@ from tests.support.upgrades.data import (
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
-#: From this feature level on, a release records the creation of an intention.
-HISTORY_LEVEL = 6
 
-
-@pytest.mark.parametrize("version", versions_with_long("0.2.0.dev0", among=VERSIONS[1:]))
+@pytest.mark.parametrize("version", VERSIONS)
 def test_cluster_with_acls_keeps_its_data_and_permissions(processes: Processes, version: str) -> None:
     old = release(version, processes.directory)
     ports = Ports.free("127.0.0.1")
@@ -91,7 +88,7 @@ def test_cluster_with_acls_keeps_its_data_and_permissions(processes: Processes, 
         ]
         assert [(one["Action"], one["Value"]["Action"]) for one in versions] == [
             ("changed", "deny"),
-            ("created" if LEVELS[version] >= HISTORY_LEVEL else "existing", "allow"),
+            ("created", "allow"),
         ]
 
         call(server, "PUT", "snapshot", snapshot, management)
@@ -101,9 +98,9 @@ def test_cluster_with_acls_keeps_its_data_and_permissions(processes: Processes, 
 
 @pytest.mark.long
 def test_cluster_with_a_shared_secret_keeps_its_data_and_intentions(processes: Processes) -> None:
-    """Release 0.1.0 has no ACLs. Its clusters are secured by `encrypt`, mutual TLS and intentions."""
+    """Without ACLs, a cluster is secured by `encrypt`, mutual TLS and intentions."""
     cluster = ProcessCluster(processes, ["s1"], ["c1"])
-    cluster.start(env=release("0.1.0", processes.directory))
+    cluster.start(env=release(VERSIONS[0], processes.directory))
     cluster.wait_until_healthy()
     server = cluster.agents["s1"]
     client = cluster.agents["c1"]
@@ -122,31 +119,7 @@ def test_cluster_with_a_shared_secret_keeps_its_data_and_intentions(processes: P
         eventually("the stored deny for all takes effect", lambda: not mesh.greeted())
 
 
-@pytest.mark.long
-def test_servers_of_level_1_must_be_upgraded_together_and_the_log_says_so(processes: Processes) -> None:
-    cluster = ProcessCluster(processes, ["s1", "s2", "s3"], ["c1"])
-    cluster.start(env=release(LEVEL_1, processes.directory))
-    cluster.wait_until_healthy()
-    s1, s2, s3, client = cluster.agents.values()
-    call(client, "PUT", "kv/before", b"1")
-
-    restart(processes, s1, {})
-    advice = "stop all servers, upgrade them, and start them together"
-    for agent in (s1, s2, s3):
-        eventually(f"the log of {agent.name} says what to do", lambda a=agent: advice in a.process.log, 30)
-    eventually("the old servers still accept writes", lambda: s2.api.write_key("meanwhile", "2"), 30)
-
-    for agent in (s1, s2, s3):
-        agent.process.stop()
-    cluster.start("s1", "s2", "s3")
-    cluster.wait_until_healthy()
-    assert client.api.write_key("after", "3")  # through a client agent that is still of level 1
-    for agent in cluster.agents.values():
-        assert agent.api.keys("") == {"before": "1", "meanwhile": "2", "after": "3"}
-    eventually("the new level", lambda: call(s1, "GET", "operator/features")["Level"] == LEVEL)
-
-
-@pytest.mark.parametrize("version", versions_with_long(PREVIOUS_LEVEL_VERSION, VERSIONS[-1], among=VERSIONS[3:]))
+@pytest.mark.parametrize("version", VERSIONS)
 def test_released_metrics_keep_their_names(processes: Processes, version: str) -> None:
     def start(name: str, environment: Mapping[str, str]) -> Agent:
         agent = processes.agent(name, "-dev", env=environment)

@@ -1,4 +1,4 @@
-"""Upgrades of several sites: linked sites keep replicating, and sites that were separate keep their own policy."""
+"""Linked sites keep replicating through an upgrade."""
 
 from __future__ import annotations
 
@@ -9,24 +9,20 @@ import threading
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Any
 
 import pytest
 
-from rostra.runtime.tls.secret import generate_secret
 from rostra.wire.feature_level import LEVEL
-from tests.support.mesh.two_services import register
-from tests.support.processes import Agent, EchoServer, Ports, ProcessCluster, Processes, eventually, new_host
+from tests.support.processes import Agent, ProcessCluster, Processes, eventually
 from tests.support.releases import PREVIOUS_LEVEL_VERSION, release
 from tests.support.upgrades.data import call, restart
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 NEW: dict[str, str] = {}
-SECRETS = {"dc1": "3c1d5e0a-7b52-4c1e-9d0f-6a8b2e4f7c91", "dc2": "9e47b1c3-52d8-4f60-8a3b-0d6c7f1e2a54"}
-ADMIN = SECRETS["dc1"]
+ADMIN = "3c1d5e0a-7b52-4c1e-9d0f-6a8b2e4f7c91"
 PAUSE_S = 0.2
 
 
@@ -35,15 +31,8 @@ def acl_flag(**tokens: str) -> str:
     return f'-hcl=acl {{ enabled = true, default_policy = "deny", tokens {{ {assignments} }} }}'
 
 
-def is_allowed(agent: Agent, token: str = "") -> bool:
-    return call(agent, "GET", "connect/intentions/check?source=web&destination=api", token=token)["Allowed"]
-
-
-def has_new_level(agent: Agent, token: str = "") -> bool:
-    return call(agent, "GET", "operator/features", token=token)["Level"] == LEVEL
-
-
-# -- sites that are linked ---------------------------------------------------------------------------------------------
+def has_new_level(agent: Agent) -> bool:
+    return call(agent, "GET", "operator/features")["Level"] == LEVEL
 
 
 class Writer:
@@ -106,19 +95,10 @@ def wait_for_replicated_writes(writer: Writer, secondary: ProcessCluster) -> Non
         assert replication["SourceDatacenter"] == "dc1"
 
 
-@pytest.mark.parametrize(
-    ("version", "order"),
-    [
-        pytest.param("0.3.0.dev0", ("dc2", "dc1"), id="oldest release, secondary first"),
-        pytest.param("0.3.0.dev0", ("dc1", "dc2"), id="oldest release, primary first"),
-        pytest.param(PREVIOUS_LEVEL_VERSION, ("dc2", "dc1"), id="previous level, secondary first"),
-    ],
-)
 @pytest.mark.long
-def test_linked_sites_upgrade_under_load_and_lose_nothing(
-    processes: Processes, version: str, order: tuple[str, str]
-) -> None:
-    old = release(version, processes.directory)
+@pytest.mark.parametrize("order", [("dc2", "dc1"), ("dc1", "dc2")], ids=["secondary first", "primary first"])
+def test_linked_sites_upgrade_under_load_and_lose_nothing(processes: Processes, order: tuple[str, str]) -> None:
+    old = release(PREVIOUS_LEVEL_VERSION, processes.directory)
 
     def start(site: str, *flags: str) -> ProcessCluster:
         servers = [f"{site}-s{number}" for number in (1, 2, 3)]
@@ -166,101 +146,3 @@ def test_linked_sites_upgrade_under_load_and_lose_nothing(
             assert writer.keys.items() <= agent.api.keys("load/").items()
         eventually("the link is healthy", partial(sites[site].leading().said, "link", "status"))
         print(site, json.dumps({kind: len(rows) for kind, rows in (written | {"keys": writer.keys}).items()}))
-
-
-# -- sites whose release ignored Consul's settings for a secondary datacenter ------------------------------------------
-
-
-def start_old_sites(processes: Processes, *sites: str, has_acls: bool = False) -> list[Agent]:
-    """Start one server of 0.2.0.dev0 for each site. All name dc1 as the primary, and each other as WAN addresses."""
-    hosts = {site: new_host() for site in sites}
-    ports = Ports.free(hosts[sites[0]])
-    shared = ["-server", "-bootstrap", f"-encrypt={generate_secret()}", '-hcl=primary_datacenter = "dc1"']
-    if len(sites) > 1:
-        addresses = json.dumps([f"{host}:{ports.server}" for host in hosts.values()])
-        shared += [f"-hcl=retry_join_wan = {addresses}", '-hcl=retry_interval_wan = "1s"']
-    old = release("0.2.0.dev0", processes.directory)
-    agents = []
-    for site, host in hosts.items():
-        acls = [acl_flag(initial_management=SECRETS[site], agent=SECRETS[site])] if has_acls else []
-        place = {"host": host, "ports": ports, "data_dir": processes.directory / site}
-        agents.append(processes.agent(site, f"-datacenter={site}", *shared, *acls, **place, env=old))
-    for agent in agents:
-        eventually(
-            f"{agent.name} has its feature level", lambda a=agent: read(a, "operator/features")["Level"] == 3, 30
-        )
-        eventually(f"{agent.name} is registered", partial(read, agent, "catalog/nodes"))
-    return agents
-
-
-def read(agent: Agent, path: str) -> Any:
-    return call(agent, "GET", path, token=SECRETS[agent.name])
-
-
-def upgrade(processes: Processes, *agents: Agent) -> None:
-    """Upgrade the sites, and wait until they have linked by themselves."""
-    for agent in agents:
-        restart(processes, agent, NEW)
-    linked = ["active"] * (len(agents) - 1)
-    for agent in agents:
-        eventually("the new feature level", partial(has_new_level, agent, SECRETS[agent.name]), 30)
-        eventually("the link", lambda a=agent: [link["State"] for link in read(a, "links")] == linked, 30)
-
-
-def test_secured_secondary_keeps_dns_and_the_mesh_and_a_deny_stops_calls(processes: Processes) -> None:
-    dc1, dc2 = start_old_sites(processes, "dc1", "dc2", has_acls=True)
-    admin = SECRETS["dc2"]
-    identities = {"ServiceIdentities": [{"ServiceName": "web"}, {"ServiceName": "api"}]}
-    services_token = call(dc2, "PUT", "acl/token", identities, admin)["SecretID"]
-    rules = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
-    call(dc2, "PUT", "acl/policy", {"Name": "dns", "Rules": rules}, admin)
-    call(dc2, "PUT", "acl/token/00000000-0000-0000-0000-000000000002", {"Policies": [{"Name": "dns"}]}, admin)
-    dc2.said("intention", "create", f"-token={admin}", "*", "api")
-    with closing(EchoServer(dc2.host, "api")) as api:
-        mesh = register(dc2, api, token=services_token)
-        eventually("web reaches api", mesh.greeted, 30)
-
-        upgrade(processes, dc1, dc2)
-
-        eventually("DNS resolves api", lambda: dc2.dig("api.service.consul") == [dc2.host])
-        eventually("web still reaches api", mesh.greeted, 30)
-        dc2.said("intention", "create", f"-token={admin}", "-deny", "web", "api")
-        eventually("the deny stops calls", lambda: not mesh.greeted())
-        dc2.said("intention", "delete", f"-token={admin}", "web", "api")
-        eventually("only the deny had stopped them", mesh.greeted)
-
-    call(dc2, "PUT", "acl/policy", {"Name": "later"}, admin)
-    call(dc2, "PUT", "acl/token", {"Policies": [{"Name": "later"}]}, admin)
-    call(dc2, "PUT", "config", {"Kind": "service-defaults", "Name": "later"}, admin)
-    assert read(dc1, "config/service-defaults") == []
-    assert "later" not in [policy["Name"] for policy in read(dc1, "acl/policies")]
-    assert dc2.api.get(f"/v1/acl/tokens?token={SECRETS['dc1']}").status == 403
-
-
-@pytest.mark.long
-def test_empty_secondary_gets_the_intentions_of_the_primary_only_after_link_follow(processes: Processes) -> None:
-    dc1, dc2 = start_old_sites(processes, "dc1", "dc2")
-    dc1.said("intention", "create", "-deny", "*", "*")
-
-    upgrade(processes, dc1, dc2)
-
-    eventually("the log says how to follow", lambda: "rostra link follow" in dc2.process.log)
-    assert is_allowed(dc2)
-    dc2.said("intention", "create", "own", "db")
-    assert [row["SourceName"] for row in read(dc1, "connect/intentions")] == ["*"]
-    assert [row["SourceName"] for row in read(dc2, "connect/intentions")] == ["own"]
-    dc2.said("link", "follow", "-force", "dc1")
-    eventually("the primary's deny applies", lambda: not is_allowed(dc2), 30)
-
-
-@pytest.mark.long
-def test_secondary_whose_primary_does_not_exist_keeps_making_its_own_changes(processes: Processes) -> None:
-    (dc2,) = start_old_sites(processes, "dc2")
-
-    upgrade(processes, dc2)
-
-    for _ in range(2):  # also after its last intention is gone
-        dc2.said("intention", "create", "-deny", "web", "api")
-        assert not is_allowed(dc2)
-        dc2.said("intention", "delete", "web", "api")
-    assert call(dc2, "PUT", "config", {"Kind": "service-defaults", "Name": "api"}) is True

@@ -12,7 +12,6 @@ from tests.support.federation.tokens import new_token, status_of
 from tests.support.hosts.init import Host
 from tests.support.hosts.rebuild import api_of, rebuild, said, secrets_in
 from tests.support.processes import ROSTRA, eventually
-from tests.support.releases import release
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -26,7 +25,7 @@ def agent_token(host):
     return json.loads((host.directory / "data" / tokens.FILE_NAME).read_text())["agent"]
 
 
-def lose_primary(processes, tmp_path, secondary_environment=None):
+def lose_primary(processes, tmp_path):
     """Save a snapshot of dc1, revoke one token and create another, and lose dc1's disk."""
     primary = Host.new(processes, "p1")
     secondary = Host.new(processes, "f1")
@@ -47,7 +46,7 @@ def lose_primary(processes, tmp_path, secondary_environment=None):
         "acl": {"enabled": True, "default_policy": "deny"},
     }
     (secondary.directory / "config" / "site.json").write_text(json.dumps(settings))
-    environment = {"XDG_STATE_HOME": str(secondary.directory), **(secondary_environment or {})}
+    environment = {"XDG_STATE_HOME": str(secondary.directory)}
     processes.start([*ROSTRA, "agent", f"-config-dir={secondary.directory}/config"], env=environment)
     eventually("the secondary has the token", lambda: status_of(secondary, revoked["SecretID"]) == 200, 90)
     grant = {"Policies": [{"Name": "builtin/global-read-only"}]}  # which the agent's next token inherits
@@ -59,17 +58,6 @@ def lose_primary(processes, tmp_path, secondary_environment=None):
     eventually("the secondary has both changes", lambda: status_of(secondary, newer["SecretID"]) == 200)
     lose_disk(primary, agent)
     return primary, secondary, key, snapshot, admin, revoked, newer
-
-
-@pytest.mark.long
-def test_rebuild_needs_force_if_a_secondary_cannot_be_compared(processes, tmp_path):
-    primary, _, key, snapshot, *_ = lose_primary(processes, tmp_path, release("0.3.0.dev0", processes.directory))
-
-    refused = rebuild(primary, key, snapshot)
-
-    assert refused.status == 1
-    assert "upgrade it first" in refused.err
-    assert "dc2 may have revocations that the snapshot lacks" in refused.err
 
 
 @pytest.mark.long

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
 
 import pytest
@@ -12,12 +11,9 @@ from tests.support.federation.tokens import new_token, status_of
 from tests.support.hosts.init import Host
 from tests.support.hosts.rebuild import api_of, rebuild, said, secrets_in
 from tests.support.processes import ROSTRA, Processes, eventually
-from tests.support.releases import release
+from tests.support.releases import VERSIONS, release
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.long]
-
-#: The blocks that `init` writes, and that the older release does not know.
-NEWER_BLOCKS = re.compile(r"^(offline_start|proxy) \{.*?^\}", re.MULTILINE | re.DOTALL)
 
 
 def test_secondary_admits_nodes_and_is_rebuilt_from_its_snapshot(processes: Processes, tmp_path: Path) -> None:
@@ -48,10 +44,8 @@ def test_secondary_admits_nodes_and_is_rebuilt_from_its_snapshot(processes: Proc
     # A node joins with a join token, and then runs an older release.
     done = client.init("-join=-", stdin=said(secondary, "join-token", "create", token=admin))
     assert done.status == 0, done.err
-    config = client.directory / "config/rostra.hcl"
-    config.write_text(NEWER_BLOCKS.sub("", config.read_text()))
     command = [*ROSTRA, "agent", f"-config-dir={client.directory}/config"]
-    processes.start(command, env=release("0.2.0.dev0", processes.directory))
+    processes.start(command, env=release(VERSIONS[0], processes.directory))
     eventually("the client's local token works", lambda: client.finds("c1"), 90)
     created = new_token(client, admin)
     assert [status_of(host, created["SecretID"]) for host in (primary, client)] == [200, 200]

@@ -17,12 +17,10 @@ from tests.lab import hosts
 from tests.support.ansible import PROGRAMS
 from tests.support.lab.builds import built
 from tests.support.processes import REPO
-from tests.support.releases import COMMITS
+from tests.support.releases import COMMITS, VERSIONS
 from tests.support.waiting import PATIENCE
 
 ANSIBLE = PROGRAMS
-#: The release whose collection is compared with this one.
-RELEASED = "0.5.0.dev1"
 TREES = Path(os.environ.get("ROSTRA_LAB", REPO / "build" / "lab"))
 
 
@@ -136,7 +134,7 @@ def wheels_of(lab: hosts.Lab, version: str, *, starts: bool = True, level: int =
     return wheels
 
 
-def released_collection(lab: hosts.Lab, version: str = RELEASED) -> Path:
+def released_collection(lab: hosts.Lab, version: str = VERSIONS[-1]) -> Path:
     """Return the source of a release's collection. It needs the git history."""
     archive = lab.directory / "released.tar"
     hosts.run("git", "-C", str(REPO), "archive", f"--output={archive}", COMMITS[version], "deploy")

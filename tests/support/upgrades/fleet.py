@@ -78,8 +78,3 @@ class Fleet:
     def features(self, name: str) -> dict[str, object]:
         found: dict[str, object] = self.cluster.agents[name].api.get("/v1/operator/features").json()
         return found
-
-    def fire(self, name: str) -> tuple[int, str]:
-        """A command that 0.1.0 does not know."""
-        answer = self.cluster.agents[name].api.put("/v1/event/fire/deploy")
-        return answer.status, answer.text
