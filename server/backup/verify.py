@@ -16,11 +16,12 @@ from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.storage.files import atomic_file
 from rostra.server.backup.dump import DumpReader, load_dump
 from rostra.server.backup.recovery_data import RecoveryData
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.resource import Table
 from rostra.server.state.engine.transaction import Tx
 from rostra.server.state.history.versions import TABLE_PREFIX
 from rostra.server.state.tables import Tables
-from rostra.server.state.transfer.agent_rows import AGENT_ROWS_LEVEL, keep_agent_rows
+from rostra.server.state.transfer.agent_rows import keep_agent_rows
 from rostra.server.state.transfer.restore import take_over
 from rostra.wire.archive import FORMAT, Archive, Origin
 from rostra.wire.errors import BadRequest
@@ -142,7 +143,7 @@ def changes(
     """
     before = {table.name: dict(table.rows) for table in _shown(present)}
     take_over(saved, present, keeps_replicated=keeps_replicated)
-    if level >= AGENT_ROWS_LEVEL:
+    if level >= replay_rules.RESTORE_KEEPS_AGENT_ROWS:
         keep_agent_rows(Tx(saved), present, is_foreign=is_foreign)
     return [_compared(table, before[table.name]) for table in _shown(saved)]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from rostra.server.state.discovery.catalog import SERF_HEALTH
 from rostra.server.state.engine.rows import MemberRow, SessionRow
-from rostra.server.state.key_value.lock import CLOSED_SLOTS_LEVEL, member_of
+from rostra.server.state.key_value.lock import closes_slots, member_of
 from rostra.server.state.tables import Tables
 from rostra.wire.conventions.lock_timing import LOCK_DELAY_DEFAULT_MS, SESSION_FAILURE_DEFAULT_S
 from rostra.wire.conventions.semaphore import SEMAPHORE_FLAGS
@@ -29,7 +29,7 @@ def semaphore_delay_s(tables: Tables, session: SessionRow) -> float:
 
     A contender then takes a holder's place as soon as its session ends. So that session ends after its lock delay.
     """
-    if tables.level >= CLOSED_SLOTS_LEVEL and session.lock_delay_ms >= LOCK_DELAY_DEFAULT_MS:
+    if closes_slots(tables) and session.lock_delay_ms >= LOCK_DELAY_DEFAULT_MS:
         return 0.0
     flags = (tables.kv.rows[key].flags for key in tables.locks_of.get(session.id, ()))
     return session.lock_delay_ms / 1000 if SEMAPHORE_FLAGS in flags else 0.0

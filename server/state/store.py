@@ -19,6 +19,7 @@ from zlib import crc32
 import msgpack
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
+from rostra.server.state import replay_rules
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.engine import pacing, snapshot
 from rostra.server.state.engine.dedup import Clients, Result
@@ -46,7 +47,6 @@ from rostra.server.state.membership.cluster import StateHash
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import Unknown, Vocabulary
 from rostra.wire.errors import RostraError
-from rostra.wire.reasons import REASONS_LEVEL
 
 #: Each server records its history checksum at multiples of this index. The leader replicates its own for comparison.
 CHECKPOINT_ENTRIES = 10_000
@@ -275,7 +275,7 @@ class Store:
         except RostraError as e:
             tx.rollback()
             result = ("err", e.code, e.message)
-            if e.reason and self.tables.level >= REASONS_LEVEL:  # results are part of the state
+            if e.reason and self.tables.level >= replay_rules.ERROR_REASONS:  # results are part of the state
                 result += (e.reason.value,)
         except _LOCAL_ERRORS:
             tx.rollback()

@@ -22,6 +22,7 @@ from sortedcontainers import SortedList
 
 from rostra.acl import templates
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.cursors import scan
 from rostra.server.state.engine.effects import PermissionsChanged
 from rostra.server.state.engine.lookups import Lookups
@@ -702,7 +703,7 @@ def token_hash(secret: str) -> int:
 
 def rules_chars_max(level: int) -> int:
     """Return the length of the longest rules that a cluster at this feature level stores."""
-    return RULES_BYTES_MAX if level >= LARGE_RULES_LEVEL else SMALL_RULES_CHARS_MAX
+    return RULES_BYTES_MAX if level >= replay_rules.LARGE_POLICIES else SMALL_RULES_CHARS_MAX
 
 
 def check_rules_size(rules: str) -> None:

@@ -9,6 +9,7 @@ from typing import Annotated, Any, ClassVar, NamedTuple
 from msgspec import Struct
 
 from rostra.acl.auth_method import SECRETS, TYPES, BadMethod, bind_variables, bound_name, check_binding, read_settings
+from rostra.server.state import replay_rules
 from rostra.server.state.access.acl import (
     HIDDEN,
     TEXT_CHARS_MAX,
@@ -35,8 +36,6 @@ from rostra.wire.values.shell import shell_words
 SELECTOR_CHARS_MAX = 2048
 #: The lifetime of an OIDC login's token, if its auth method has no `MaxTokenTTL`.
 OIDC_TTL_DEFAULT_MS = 12 * 3_600_000
-#: From this feature level on, the deletion of an auth method leaves none of its tokens, or is refused.
-WHOLE_DELETION_LEVEL = 12
 _NAMED_MAX = 20
 _TTL_MIN_MS = 60_000
 _TTL_MAX_MS = 86_400_000
@@ -177,9 +176,9 @@ class DeleteMethod(Struct, AclCommand, frozen=True):
         tables = tx.tables
         method = tables.methods.get(self.name)
         tokens = [tables.tokens.rows[one] for one in paced(tables.tokens_of_method.get(self.name, ()))]
-        if tables.level >= WHOLE_DELETION_LEVEL:
+        if tables.level >= replay_rules.WHOLE_METHOD_DELETION:
             self._check_none_stays(tables, method, tokens)
-        if method is None and (not tokens or tables.level < WHOLE_DELETION_LEVEL):
+        if method is None and (not tokens or tables.level < replay_rules.WHOLE_METHOD_DELETION):
             return False
         tx.delete(tables.methods, self.name)
         for binding in list(tables.bindings_of_method.get(self.name, ())):

@@ -19,6 +19,7 @@ from msgspec import Struct, field
 
 from rostra.acl.authorizer import Authorizer
 from rostra.mesh.gateways import GATEWAYS, MESH, TERMINATING
+from rostra.server.state import replay_rules
 from rostra.server.state.discovery.coordinate import forget_coordinate
 from rostra.server.state.discovery.health_guard_decision import check_changed, forget_loss
 from rostra.server.state.engine.cursors import scan, scan_group
@@ -32,7 +33,6 @@ from rostra.server.state.engine.rows import (
     ServiceRow,
     is_maintenance,
 )
-from rostra.server.state.engine.signals import SIGNALS_SINCE
 from rostra.server.state.engine.transaction import CatalogQuery, Tables, Tx, View
 from rostra.server.state.key_value.lock import Ending
 from rostra.server.state.key_value.session import end_session, end_sessions_of_check
@@ -367,15 +367,11 @@ class NodeServices(Struct, CatalogQuery, frozen=True):
         )
 
 
-#: From this feature level on, a change invalidates `table:services`. All servers must do the same.
-SERVICES_SINCE = 3
 #: The kind of a mesh gateway.
 MESH_GATEWAY = MESH
 #: The watch key of all mesh gateways.
 MESH_GATEWAYS_KEY = "table:mesh-gateways"
-#: The feature level from which that key is invalidated.
-MESH_GATEWAYS_SINCE = 5
-#: The watch key of all instances to which a mesh gateway passes connections. It needs the same feature level.
+#: The watch key of all instances to which a mesh gateway passes connections.
 MESH_INSTANCES_KEY = "table:mesh-instances"
 
 
@@ -391,8 +387,6 @@ class Services(Struct, CatalogQuery, frozen=True):
 
     def keys(self, view: View) -> Iterable[Pair]:
         tables = view.tables
-        if tables.level < SERVICES_SINCE:
-            raise Conflict("not yet: a server of the cluster is of an older version (rostra operator feature list)")
         view.reads("table:services")
         if self.node_meta:
             view.reads("table:nodes")
@@ -422,8 +416,6 @@ class CatalogCounts(Struct, CatalogQuery, frozen=True):
     only_key: ClassVar[str] = ""
 
     def keys(self, view: View) -> Iterable[str]:
-        if view.tables.level < 7:  # a watch could not move to an older server
-            raise BadRequest("catalog counts need feature level 7", Reason.UNKNOWN_REQUEST)
         view.reads("table:nodes")
         view.reads("table:services")
         return [self.only_key]
@@ -829,23 +821,23 @@ def invalidate_instance(tx: Tx, row: ServiceRow) -> None:
     destination = mesh_destination(row)
     if destination:
         tx.invalidate("connect:" + destination.lower(), key)
-    if row.kind == MESH_GATEWAY and tx.tables.level >= MESH_GATEWAYS_SINCE:
+    if row.kind == MESH_GATEWAY and tx.tables.level >= replay_rules.MESH_GATEWAY_INDEX:
         tx.invalidate(MESH_GATEWAYS_KEY, key)
-    if (destination or row.kind == TERMINATING) and tx.tables.level >= MESH_GATEWAYS_SINCE:
+    if (destination or row.kind == TERMINATING) and tx.tables.level >= replay_rules.MESH_INSTANCE_INDEX:
         tx.invalidate(MESH_INSTANCES_KEY, key)
 
 
 def invalidate_service(tx: Tx, row: ServiceRow) -> None:
     """Invalidate the queries that list service rows without health: the node's services, and all services."""
     tx.invalidate("node:" + row.node.lower(), ("s", row.id))
-    if tx.tables.level >= SERVICES_SINCE:
+    if tx.tables.level >= replay_rules.SERVICE_LIST_INDEX:
         tx.invalidate("table:services", (row.node, row.id))
     _signal_instance(tx, row)
 
 
 def _signal_instance(tx: Tx, row: ServiceRow) -> None:
     """Wake the lists that have an instance's name or checks, because clients read the instance again only then."""
-    if tx.tables.level >= SIGNALS_SINCE:
+    if tx.tables.level >= replay_rules.INSTANCE_SIGNALS:
         tx.invalidate(_SERVICE_SIGNALS_KEY, row.name)
         for check_id in tx.tables.check_ids.get((row.node, row.id), ()):
             tx.invalidate("node:" + row.node.lower(), check_id)

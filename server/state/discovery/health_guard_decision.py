@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Annotated, NamedTuple
 
+from rostra.server.state import replay_rules
 from rostra.server.state.discovery.event import EVENT_SIZE_MAX, EventRow, add_event, order_of
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
@@ -29,9 +30,6 @@ from rostra.wire.feature_level import Since
 
 #: No loss is recorded below this feature level: a server of the first release would reach a different state.
 GUARD_SINCE = 3
-TAGS_SINCE = 11
-#: Below this feature level, a guard without stored settings is on. Older servers and Raft logs depend on that.
-OFF_BY_DEFAULT_SINCE = 12
 EVENT_NAME = "rostra:guard"
 #: The guard's maximum share of the stored events, so that a large outage does not evict the users' events.
 EVENTS_MAX = 16
@@ -75,7 +73,7 @@ _OFF = GuardRow(percent=100)
 
 def settings_of(tables: Lookups) -> GuardRow:
     """Return the settings that an operator has stored, or else the defaults of the cluster's feature level."""
-    return tables.guard.get("") or (_OFF if tables.level >= OFF_BY_DEFAULT_SINCE else _ON)
+    return tables.guard.get("") or (_OFF if tables.level >= replay_rules.GUARD_OFF_BY_DEFAULT else _ON)
 
 
 def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
@@ -85,7 +83,7 @@ def check_changed(tx: Tx, old: CheckRow | None, new: CheckRow | None) -> None:
     """
     tables = tx.tables
     if old is not None and new is not None and _has_failed(old, new):
-        if tables.level >= GUARD_SINCE:
+        if tables.level >= replay_rules.GUARD_LOSSES:
             _lose(tx, [key for key in paced(tables.checked_by(new)) if tables.ailments_of(key) == 1])
     elif tables.losses.rows:
         for check in filter(None, (old, new)):
@@ -145,7 +143,7 @@ def _lose(tx: Tx, keys: Iterable[Pair]) -> None:
         # The percentage is of the instances that served within the window: long-dead ones do not raise the limit.
         passing = registered - len(tables.down.get(name, ()))
         allowed = settings.allows(passing + out + held + len(failed))
-        knows_tags = tables.level >= TAGS_SINCE
+        knows_tags = tables.level >= replay_rules.GUARD_TAGS
         tags_of = {key: folded_tags(tables.services.rows[key]) if knows_tags else () for key in paced(failed)}
         unrecorded = Counter(tag for tags in paced(tags_of.values()) for tag in tags)
         for number, (key, tags) in enumerate(tags_of.items(), out + 1):

@@ -11,11 +11,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from rostra.server.state import replay_rules
+
 #: Results that a client may leave unacknowledged; further writes are refused until it reports progress.
 OUTSTANDING_MAX = 8192
-#: The number of clients remembered from feature level 3 on. All servers must evict the same clients.
+#: The number of clients remembered under `replay_rules.MORE_CLIENTS`. All servers must evict the same clients.
 CLIENTS_MAX = 32_768
-#: The number of clients remembered before feature level 3.
+#: The number of clients remembered before that rule.
 CLIENTS_AT_FIRST_MAX = 16_384
 
 Result = tuple[Any, ...]
@@ -23,7 +25,7 @@ Result = tuple[Any, ...]
 
 def clients_max(level: int) -> int:
     """Return how many clients are remembered at this feature level."""
-    return CLIENTS_MAX if level >= 3 else CLIENTS_AT_FIRST_MAX
+    return CLIENTS_MAX if level >= replay_rules.MORE_CLIENTS else CLIENTS_AT_FIRST_MAX
 
 
 class Client:

@@ -18,7 +18,6 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import spend
 from rostra.server.state.engine.resource import Table
 from rostra.server.state.engine.rows import KVRow
-from rostra.server.state.engine.signals import SIGNALS_SINCE
 from rostra.server.state.engine.watch_keys import directory_of
 
 if TYPE_CHECKING:  # `Tables` is made of the resources, whose commands and queries import this module
@@ -278,8 +277,7 @@ class View:
         """
         if not self.tables.has_keys(prefix):
             self.empty_prefix = prefix
-            if self.tables.level >= SIGNALS_SINCE:
-                prefix = ""
+            prefix = ""
         self.watch_keys.append("kvdir:" + directory_of(prefix))
         self.index = max(self.index, self.tables.prefix_index(prefix))
 

@@ -10,28 +10,27 @@ from typing import ClassVar
 
 from msgspec import Struct
 
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.effects import PrimaryChanged
 from rostra.server.state.engine.resource import Resource, Table
 from rostra.server.state.engine.transaction import ServerCommand, Tables, Tx
-from rostra.server.state.federation.primary import WATCH_KEY, SetPrimary, followed, has_reached_primary, is_site_entry
+from rostra.server.state.federation.primary import WATCH_KEY, followed, has_reached_primary, is_site_entry
 from rostra.wire.feature_level import FIRST_LEVEL
-
-INDEPENDENCE_LEVEL = 6
 
 
 def is_independent(tables: Tables) -> bool:
     """Return True if this site follows nobody until an operator runs `rostra link follow`."""
     if has_reached_primary(tables):
         return False
-    if tables.level >= INDEPENDENCE_LEVEL:
+    if tables.level >= replay_rules.RECORDED_INDEPENDENCE:
         return bool(tables.independence.rows)
-    return _predates_links(tables) or _has_own_data(tables)  # recorded once the last server is upgraded
+    return _predates_links(tables) or _has_own_data(tables)  # the raise of the level records this
 
 
 def is_newly_independent(tables: Tables) -> bool:
     """Return True if a write or a restore has just given a new cluster its first own data."""
     return (
-        tables.level >= INDEPENDENCE_LEVEL
+        tables.level >= replay_rules.INDEPENDENCE_BY_DATA
         and not tables.independence.rows
         and not has_reached_primary(tables)
         and _has_own_data(tables)
@@ -58,7 +57,7 @@ def _predates_links(tables: Tables) -> bool:
     changes with the level, shows an upgrade.
     """
     ca = tables.ca.get("")
-    if tables.level < SetPrimary.since:
+    if tables.level < replay_rules.NEW_SITES_MAY_FOLLOW:
         return ca is not None or tables.level > FIRST_LEVEL
     return ca is not None and ca.create_index < tables.cluster.rows[""].modify_index
 

@@ -20,6 +20,7 @@ from typing import Annotated, ClassVar, NamedTuple
 from msgspec import Struct
 
 from rostra.mesh.entries import KINDS
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.effects import PrimaryChanged
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.resource import Resource, Table
@@ -52,7 +53,7 @@ class Lineage(NamedTuple):
     spans: tuple[Span, ...] = ()  # oldest first
     #: True if the primary has lost the end of its Raft log, and so uses the index of `position` for another state.
     is_forked: bool = False
-    terms: tuple[Term, ...] = ()  # oldest first; empty below TERMS_LEVEL
+    terms: tuple[Term, ...] = ()  # oldest first
 
     def supersedes(self, other: Lineage, site: str) -> bool:
         """Return True if this data may replace `other`, the data of `site`, without asking an operator."""
@@ -111,7 +112,7 @@ def lineage_of(tables: Lookups, index: int) -> Lineage:
     changed = max(row.first_index, last_replicated_change(tables))
     epoch = writer[2]
     terms = row.terms
-    if tables.level >= TERMS_LEVEL and (not terms or terms[-1][0] != epoch):
+    if tables.level >= replay_rules.LINEAGE_TERMS and (not terms or terms[-1][0] != epoch):
         terms = (*terms, (epoch, 0, 0))[-TERMS_MAX:]  # states that this epoch has had no change
     return Lineage((writer, changed), (*row.spans, (writer, row.first_index, index, None)), terms=terms)
 
@@ -155,7 +156,7 @@ def new_span(earlier: Iterable[Span], index: int, terms: tuple[Term, ...]) -> Li
 
 
 def record_first_lineage(tx: Tx) -> None:
-    """Give a secondary that reaches LINEAGE_LEVEL the position up to which it has replicated."""
+    """Give a secondary that has no lineage yet the position up to which it has replicated."""
     progress = tx.tables.replication.get("")
     if progress is not None and progress.primary_index and progress.primary == tx.tables.primary.get(""):
         writer = as_writer(progress.primary)

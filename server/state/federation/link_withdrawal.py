@@ -12,6 +12,7 @@ from typing import ClassVar, NamedTuple
 
 from msgspec import Struct
 
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.resource import Resource, Table
 from rostra.server.state.engine.transaction import ServerCommand, Tx
@@ -88,7 +89,7 @@ def sponsored_by(tables: Lookups, sponsor: str) -> list[str]:
 def record_end(tx: Tx, row: LinkRow, withdrawn_by: str = "") -> None:
     """Remember that a link was removed or withdrawn, so that other sites learn of it whenever they connect."""
     ended = tx.tables.ended_links
-    if tx.tables.level < WITHDRAWAL_LEVEL or row.is_peer or not row.cluster_id:
+    if tx.tables.level < replay_rules.ENDED_LINKS or row.is_peer or not row.cluster_id:
         return
     if any(one.cluster_id == row.cluster_id and one.is_datacenter for one in tx.tables.links.rows.values()):
         return  # a refused request only claimed the ID of a linked cluster

@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.intention import ANY, split_source
+from rostra.server.state import replay_rules
 from rostra.server.state.access.acl import ANONYMOUS, TokenRow, begun, permissions_changed
 from rostra.server.state.engine.effects import OverridesChanged
 from rostra.server.state.engine.lookups import Lookups
@@ -37,8 +38,6 @@ WATCH_KEY = "table:overrides"
 OVERRIDES_MAX = 256
 #: With more dormant blocks than this, a new block displaces the oldest of them.
 DORMANT_MAX = 1024
-#: From this feature level on, a new block has the hash of its token's secret.
-HASH_LEVEL = 12
 #: With this limit on a name, all overrides fit into the site card that reports them to the primary.
 SERVICE_BYTES_MAX = 256
 
@@ -88,7 +87,7 @@ class BlockToken(Struct, AclCommand, frozen=True):
         if tables.block_of(token):
             return False
         row = BlockRow(self.accessor, tx.at_ms, tx.index)
-        if tables.level < HASH_LEVEL:
+        if tables.level < replay_rules.BLOCK_HASH:
             _check_room(len(tables.blocks.rows), "blocked tokens")
         else:
             _check_room(len(blocked_tokens(tables)), "blocked tokens")

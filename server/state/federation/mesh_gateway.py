@@ -15,7 +15,6 @@ from rostra.mesh.gateways import TERMINATING
 from rostra.server.state.discovery.catalog import (
     MESH_GATEWAY,
     MESH_GATEWAYS_KEY,
-    MESH_GATEWAYS_SINCE,
     MESH_INSTANCES_KEY,
     mesh_destination,
 )
@@ -28,7 +27,6 @@ from rostra.server.state.engine.transaction import PublicQuery, UnfilteredQuery,
 from rostra.server.state.federation.exports import exported_to, local_targets
 from rostra.server.state.federation.link import ACCEPTED, WATCH_KEY
 from rostra.server.state.mesh.config_entry import EXPORTS_KEY, ROUTING_KINDS, find_entry
-from rostra.wire.errors import Conflict
 
 
 class MeshGateways(Struct, InstanceQuery, PublicQuery, frozen=True):
@@ -37,7 +35,7 @@ class MeshGateways(Struct, InstanceQuery, PublicQuery, frozen=True):
     kind: ClassVar[str] = "gateway.mesh"
 
     def keys(self, view: View) -> Iterable[Pair]:
-        _reads(view, MESH_GATEWAYS_KEY)
+        view.reads(MESH_GATEWAYS_KEY)
         return scan_group(view.tables.mesh_gateways, MESH_GATEWAY)
 
     def row(self, view: View, key: Pair) -> Instance | None:
@@ -51,7 +49,7 @@ class MeshInstances(Struct, InstanceQuery, PublicQuery, frozen=True):
     kind: ClassVar[str] = "mesh-gateway.instances"
 
     def keys(self, view: View) -> Iterable[Pair]:
-        _reads(view, MESH_INSTANCES_KEY)
+        view.reads(MESH_INSTANCES_KEY)
         return view.tables.instance_keys()
 
     def row(self, view: View, key: Pair) -> Instance | None:
@@ -61,12 +59,6 @@ class MeshInstances(Struct, InstanceQuery, PublicQuery, frozen=True):
 
 def _is_in_mesh(row: ServiceRow) -> bool:
     return row.kind == TERMINATING or bool(mesh_destination(row))
-
-
-def _reads(view: View, watch_key: str) -> None:
-    if view.tables.level < MESH_GATEWAYS_SINCE:
-        raise Conflict("not yet: a server of the cluster is of an older version (rostra operator feature list)")
-    view.reads(watch_key)
 
 
 class SiteExportsRow(NamedTuple):

@@ -10,12 +10,12 @@ from typing import Annotated, ClassVar, NamedTuple
 
 from msgspec import Struct
 
+from rostra.server.state import replay_rules
 from rostra.server.state.access.workload_tokens import LocalizeTokens
 from rostra.server.state.engine.effects import HandoverChanged
 from rostra.server.state.engine.resource import Resource, Table
 from rostra.server.state.engine.transaction import ServerCommand, Tables, Tx
 from rostra.server.state.federation.lineage import (
-    LINEAGE_LEVEL,
     AcceptPosition,
     Span,
     last_replicated_change,
@@ -112,7 +112,7 @@ class HandOver(Struct, ServerCommand, frozen=True):
         successor = PrimaryRow(row.successor, own.federation_id, own.epoch + 1)
         _change(tx, successor)
         link = tables.links.get(row.successor)
-        if link is not None and link.level < LINEAGE_LEVEL <= tables.level:
+        if link is not None and link.level < replay_rules.SUCCESSOR_POSITION <= tables.level:
             AcceptPosition((successor, 0), b"").apply(tx)  # it has every change, but no lineage to show that
         return True
 
@@ -125,7 +125,7 @@ def check_not_handing_over(tables: Tables) -> None:
 
 def _change(tx: Tx, primary: PrimaryRow, discarded: tuple[Span, ...] = ()) -> None:
     tables = tx.tables
-    if tables.level >= LINEAGE_LEVEL:
+    if tables.level >= replay_rules.PROMOTION_LINEAGE:
         position, spans, _, terms = lineage_of(tables, tx.index)
         if primary.datacenter == tables.cluster.rows[""].datacenter:
             tx.put(tables.lineage, "", new_span((*spans, *discarded), tx.index, terms))

@@ -15,7 +15,6 @@ from rostra.server.state.history.selection import Selection
 from rostra.server.state.history.versions import (
     ALWAYS_RECORDED,
     KV,
-    UNDO_LEVEL,
     WATCH_KEY,
     LimitsRow,
     ScopeRow,
@@ -159,8 +158,6 @@ class PurgeVersions(Selection, frozen=True):
 
     def before_log(self, leader: Leader) -> PurgeVersions:
         """Make the purge exact. Older agents may name a key's version by any ModifyIndex that it had."""
-        if leader.tables.level < UNDO_LEVEL:
-            return self
         version = self.version
         if version is not None and self.of_kind == KV and not self.is_prefix:
             for row in rewritten_versions(leader.tables, self, [self.name], version):

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 from rostra.mesh.entries import INTENTIONS
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.rows import ConfigEntryRow
 from rostra.server.state.engine.transaction import Tables, Tx
@@ -23,7 +24,6 @@ from rostra.server.state.history.versions import (
     KV,
     POLICY,
     SECRET_ENTRY,
-    UNDO_LEVEL,
     WATCH_KEY,
     VersionRow,
     intention_name,
@@ -62,7 +62,7 @@ def _extent(tx: Tx, keys: Collection[str]) -> tuple[int, int]:
     if tx.versioned_index == tx.index and (stored := tx.tables.versions[KV].by_age):
         last = next(reversed(stored.values()))
         count += max(last.write_objects, 1) if last.until_index == tx.index else 0
-    if count < 2 or not keys or tx.tables.level < UNDO_LEVEL:
+    if count < 2 or not keys or tx.tables.level < replay_rules.KEY_WRITE_EXTENT:
         return 0, 0
     first = min(keys)
     differences = (at for at, (one, other) in enumerate(zip(first, max(keys))) if one != other)
@@ -90,7 +90,7 @@ def record_objects(tx: Tx, command_kind: str) -> None:
         if content != current:
             changed.append((kind, name, (content[0] or current[0], content[1], 0)))
         count += content != current or (kind == CONFIG and name.startswith(f"{SECRET_ENTRY}/"))
-    extent = (count if count > 1 and tables.level >= UNDO_LEVEL else 0, 0)
+    extent = (count if count > 1 and tables.level >= replay_rules.OBJECT_WRITE_EXTENT else 0, 0)
     for kind, name, content in changed:
         _store(tx, kind, name, content, actor, extent)
         tx.invalidate(WATCH_KEY)

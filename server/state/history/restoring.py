@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.transaction import Tables
 from rostra.server.state.history.versions import (
     ALWAYS_RECORDED,
@@ -11,7 +12,6 @@ from rostra.server.state.history.versions import (
     INTENTION,
     KV,
     POLICY,
-    UNDO_LEVEL,
     GapRow,
     LimitsRow,
     ScopeRow,
@@ -72,7 +72,7 @@ def adapt_history(new: Tables, old: Tables, index: int, at_ms: int, *, keeps_rep
     for kind in ALWAYS_RECORDED:
         if (had_history or new.history_scopes.rows) and new.scope_of(kind, "") is None:
             new.history_scopes.put((kind, ""), ScopeRow(kind, "", index, at_ms))
-    for prefix in old.history_prefixes if old.level >= UNDO_LEVEL else ():
+    for prefix in old.history_prefixes if old.level >= replay_rules.RESTORE_KEEPS_HISTORY_PREFIXES else ():
         scope = new.scope_of(KV, prefix) or ScopeRow(KV, prefix, index, at_ms)
         new.history_scopes.put((KV, prefix), scope._replace(prefix=prefix))
 
@@ -90,10 +90,7 @@ def losses(old: Tables, new: Tables, *, keeps_replicated: bool) -> Iterator[str]
             " To keep their record, save the output of: rostra history list -n=5000 -format=json"
         )
     if prefixes := [repr(prefix) for prefix in old.history_prefixes if new.scope_of(KV, prefix) is None]:
-        yield (
-            f"The snapshot has no history for {', '.join(prefixes)}."
-            f" It stays enabled if the cluster has feature level {UNDO_LEVEL}, and begins again."
-        )
+        yield (f"The snapshot has no history for {', '.join(prefixes)}. It stays enabled, and begins again.")
 
 
 def _has_acls(tables: Tables) -> bool:

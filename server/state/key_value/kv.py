@@ -19,6 +19,7 @@ from sortedcontainers import SortedList
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import RecordingAuthorizer
+from rostra.server.state import replay_rules
 from rostra.server.state.access.acl import PERMISSIONS_KEY
 from rostra.server.state.engine.cursors import merge, scan_prefix
 from rostra.server.state.engine.effects import TreeDeleted
@@ -32,7 +33,6 @@ from rostra.server.state.engine.transaction import Leader, Tables, Tx, Unfiltere
 from rostra.server.state.engine.watch_keys import after_prefix, directory_of, parent_directories
 from rostra.server.state.key_value.lock import (
     ALL_KEYS,
-    CLOSED_SLOTS_LEVEL,
     DELETED,
     RELEASED,
     Ending,
@@ -89,7 +89,7 @@ class SetKey(Struct, frozen=True):
         closed = tables.closed_locks.rows
         return (
             self.flags == SEMAPHORE_FLAGS
-            and tables.level >= CLOSED_SLOTS_LEVEL
+            and tables.level >= replay_rules.QUEUE_WHILE_CLOSED
             and ALL_KEYS in closed
             and self.key not in closed
             and begins_to_contend(tables, self.key, self.acquire or "")

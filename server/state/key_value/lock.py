@@ -21,6 +21,7 @@ from typing import Annotated, ClassVar, NamedTuple, TypedDict
 from msgspec import Struct
 from sortedcontainers import SortedList
 
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.effects import LockClosed, LockOpened
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.resource import Resource, Table, move
@@ -36,10 +37,6 @@ from rostra.server.state.key_value.semaphore import (
 from rostra.wire.conventions.lock_timing import LOCK_DELAY_DEFAULT_MS, closed_ms
 from rostra.wire.feature_level import Since
 
-SINCE_LEVEL = 3
-CLOSED_LOCKS_LEVEL = 11
-#: From this feature level on, slots are closed too, and a restore gives a closed lock to nobody.
-CLOSED_SLOTS_LEVEL = 12
 #: At feature level 11, rows have a closed time that is shorter by this much. The timers do not.
 _SHORTER_AT_LEVEL_11_MS = 7000
 PAST_HOLDS_KEPT = 1024
@@ -172,7 +169,11 @@ def may_gain_holder(tables: Tables, key: str, *, free_slots: int = 0) -> bool:
 
 def takes_closed_slot(tables: Tables, key: str, value: bytes) -> bool:
     """Return whether writing `value` would give a closed slot of the semaphore `key` to a new holder."""
-    if not has_semaphore_name(key) or tables.level < CLOSED_SLOTS_LEVEL or may_gain_holder(tables, key):
+    if (
+        not has_semaphore_name(key)
+        or tables.level < replay_rules.WRITE_SPARES_CLOSED_SLOTS
+        or may_gain_holder(tables, key)
+    ):
         return False
     wanted = parse_semaphore(value)
     before = listed_holders(tables, key) or frozenset()
@@ -183,9 +184,14 @@ def takes_closed_slot(tables: Tables, key: str, value: bytes) -> bool:
     return not may_gain_holder(tables, key, free_slots=wanted.limit - len(holders))
 
 
+def closes_slots(tables: Tables) -> bool:
+    """Return whether the slot of a semaphore is closed when its holder loses it."""
+    return tables.level >= replay_rules.CLOSED_SLOTS
+
+
 def is_semaphore_in_use(tables: Tables, key: str) -> bool:
     """Return whether `key` is a semaphore with holders or closed slots, whose earlier versions must not return."""
-    if not has_semaphore_name(key) or tables.level < CLOSED_SLOTS_LEVEL:
+    if not has_semaphore_name(key) or tables.level < replay_rules.UNDO_SPARES_SEMAPHORES:
         return False
 
     def row_of(name: str) -> KVRow:
@@ -196,13 +202,13 @@ def is_semaphore_in_use(tables: Tables, key: str) -> bool:
 
 def begin_hold(tx: Tx, key: str) -> None:
     """Note that a session has taken the lock on `key`."""
-    if tx.tables.level >= SINCE_LEVEL:
+    if tx.tables.level >= replay_rules.LOCK_HOLD_START:
         tx.put(tx.tables.holds, key, HoldRow(key, tx.index, tx.at_ms))
 
 
 def lose_lock(tx: Tx, key: str, holder: SessionRow, ending: Ending) -> None:
     """Close the lock that `holder` has lost, unless it was released or deleted, and add the loss to the history."""
-    if tx.tables.level >= SINCE_LEVEL:
+    if tx.tables.level >= replay_rules.LOCK_HOLD_END:
         _end_hold(tx, key, holder, ending)
     if ending.why not in _VOLUNTARY:
         close_lock(tx, key, holder, may_be_silent=ending.may_be_silent)
@@ -218,10 +224,10 @@ def close_lock(tx: Tx, key: str, holder: SessionRow, *, may_be_silent: bool = Fa
     member = member_of(tables, holder.node)
     for_ms = closed_ms(holder.lock_delay_ms, member.session_failure_timeout_ms if member else 0)
     tx.effect(LockClosed(key, for_ms, holder.node, for_ms - holder.lock_delay_ms if may_be_silent else 0))
-    if tables.level < CLOSED_LOCKS_LEVEL:
+    if tables.level < replay_rules.CLOSED_LOCKS:
         return
     earlier = tables.closed_locks.get(key) or ClosedLockRow(key, 0, 0)
-    if tables.level >= CLOSED_SLOTS_LEVEL:
+    if tables.level >= replay_rules.CLOSED_SLOTS:
         semaphore = semaphore or semaphore_of(tables, key, holder.id) or earlier.semaphore
     else:
         for_ms -= _SHORTER_AT_LEVEL_11_MS

@@ -19,6 +19,7 @@ from typing import ClassVar
 from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state import replay_rules
 from rostra.server.state.discovery.prepared_query import end_queries_of
 from rostra.server.state.engine.cursors import scan, scan_group
 from rostra.server.state.engine.effects import SessionCreated, SessionEnded, SessionRenewed
@@ -32,7 +33,6 @@ from rostra.server.state.key_value.semaphore import only_contends
 from rostra.wire.errors import BadRequest, Conflict
 
 LOCK_DELAY_MS_MAX = 60_000
-SESSION_CHECKS_SINCE = 4
 
 
 class CreateSession(Struct, frozen=True):
@@ -254,7 +254,7 @@ def seen_index(tables: Tables, session_id: str) -> int | None:
 
 def _checks_following(tables: Tables, node: str, name: str) -> list[str]:
     """Return the IDs of the checks of type `session` on `node` whose `SessionName` is `name`."""
-    return list(tables.session_checks.get((node, name), ())) if tables.level >= SESSION_CHECKS_SINCE else []
+    return list(tables.session_checks.get((node, name), ())) if tables.level >= replay_rules.SESSION_CHECKS else []
 
 
 def end_session(tx: Tx, session_id: str, ending: Ending) -> None:

@@ -14,6 +14,7 @@ from typing import Annotated, ClassVar
 from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
+from rostra.server.state import replay_rules
 from rostra.server.state.access.token_holders import member_is_alive
 from rostra.server.state.engine.cursors import scan
 from rostra.server.state.engine.effects import LeaderChecksum, NameBound
@@ -22,9 +23,9 @@ from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Resource, Table
 from rostra.server.state.engine.rows import ClusterRow, MemberRow
 from rostra.server.state.engine.transaction import PublicQuery, ServerCommand, Tx, View
-from rostra.server.state.federation.independence import INDEPENDENCE_LEVEL, is_independent, record_independence
-from rostra.server.state.federation.lineage import LINEAGE_LEVEL, record_first_lineage
-from rostra.server.state.key_value.lock import CLOSED_LOCKS_LEVEL, Ending
+from rostra.server.state.federation.independence import is_independent, record_independence
+from rostra.server.state.federation.lineage import record_first_lineage
+from rostra.server.state.key_value.lock import Ending
 from rostra.server.state.key_value.session import end_session
 from rostra.wire.codec import Unknown
 from rostra.wire.conventions.lock_timing import SESSION_FAILURE_DEFAULT_S
@@ -38,8 +39,6 @@ CLUSTER_CA_KEY = "cluster-ca"
 NEXT_CA_KEY = "cluster-ca:next"
 #: During a rotation, the secret that holds the key of the previous CA.
 FORMER_CA_KEY = "cluster-ca:former"
-#: The feature level from which tokens end and return with their node (`departure.py`).
-DEPARTURE_LEVEL = 8
 STATUSES = ("alive", "failed", "left")
 ROLES = ("server", "client")
 
@@ -266,9 +265,9 @@ class RaiseLevel(Struct, ServerCommand, frozen=True):
         if self.level > LEVEL:
             raise Unknown(f"the cluster is at level {self.level}, this version knows {LEVEL}")
         row = tx.tables.cluster.rows[""]
-        if row.level < INDEPENDENCE_LEVEL <= self.level and is_independent(tx.tables):
+        if row.level < replay_rules.RECORDED_INDEPENDENCE <= self.level and is_independent(tx.tables):
             record_independence(tx)
-        if row.level < LINEAGE_LEVEL <= self.level:
+        if row.level < replay_rules.FIRST_LINEAGE <= self.level:
             record_first_lineage(tx)
         if self.level > row.level:
             row = row._replace(level=self.level, modify_index=tx.index)
@@ -357,7 +356,7 @@ class ClusterResource(
 def put_member(tx: Tx, row: MemberRow) -> None:
     row = MemberRow(**shared_fields(row._asdict()))
     old = tx.tables.members.get(row.name)
-    if row.status == "alive" and tx.tables.level >= DEPARTURE_LEVEL:
+    if row.status == "alive" and tx.tables.level >= replay_rules.MEMBER_RETURNS:
         row = row._replace(absent_since_ms=0)
         member_is_alive(tx, old, row)
     if old is None:
@@ -374,7 +373,9 @@ def put_member(tx: Tx, row: MemberRow) -> None:
 def _end_raised_sessions(tx: Tx, member: MemberRow) -> None:
     """End the sessions of a member before its row goes, if only that row says how long their locks must stay closed."""
     tables = tx.tables
-    if tables.level < CLOSED_LOCKS_LEVEL or member.session_failure_timeout_ms <= SESSION_FAILURE_DEFAULT_S * 1000:
+    if tables.level < replay_rules.REMOVAL_ENDS_SESSIONS:
+        return
+    if member.session_failure_timeout_ms <= SESSION_FAILURE_DEFAULT_S * 1000:
         return
     listed = tables.nodes.get(tables.node_name(member.name))
     if listed is not None and listed.id in ("", member.node_id.lower()):

@@ -51,6 +51,7 @@ from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections, with_sources
 from rostra.mesh.kinds.parts import is_name
 from rostra.mesh.kinds.routing import routing_field_of_level_5
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.cursors import merge, scan, scan_group
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.normalize import canonical
@@ -458,14 +459,14 @@ def invalidate_queries(tx: Tx, key: EntryKey) -> None:
     tx.invalidate(f"table:{key[0]}", key)
     if key[0] in OF_GATEWAYS or _affects_routes(tx.tables, key):
         tx.invalidate(OF_ALL_GATEWAYS)
-    has_gateway = tx.tables.mesh_gateways and tx.tables.level >= 5
+    has_gateway = tx.tables.mesh_gateways and tx.tables.level >= replay_rules.EXPORTS_INDEX
     if (tx.tables.links.rows or has_gateway) and key[0] in (*ROUTING_KINDS, "exported-services"):
         tx.invalidate(EXPORTS_KEY)
 
 
 def _affects_routes(tables: Tables, key: EntryKey) -> bool:
     """Return whether a change of this entry can end the wait of a route."""
-    if tables.level < 8 or key[0] not in OF_PROTOCOLS:
+    if tables.level < replay_rules.ROUTE_PROTOCOL_INDEX or key[0] not in OF_PROTOCOLS:
         return False
     return any(kind in ROUTES for kind, _ in _users(tables, key if key == GLOBAL else ("service", key[1])))
 
@@ -475,7 +476,7 @@ def _can_routes_wait(tables: Tables) -> bool:
     secondaries = (
         link for link in tables.links.rows.values() if not link.is_peer and link.primary == _datacenter(tables)
     )
-    return tables.level >= 8 and all(link.level >= 8 for link in secondaries)
+    return min([tables.level, *(link.level for link in secondaries)]) >= replay_rules.WAITING_ROUTES
 
 
 def _put(tx: Tx, key: EntryKey, entry: Json | None) -> None:

@@ -20,6 +20,7 @@ from rostra.mesh.entries import INTENTIONS, EntryKey, checked
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import missing_providers
 from rostra.mesh.kinds.intentions import intentions_of
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.normalize import canonical
 from rostra.server.state.engine.resource import Resource, Table
@@ -190,7 +191,10 @@ def keep_head_for_peers(tx: Tx, destination: str) -> None:
 
     Another site may have written them, and then its `JWT` is not in that row yet.
     """
-    if tx.tables.level >= 6 and (merged := peer_entry_row(tx.tables, destination)) is not None:
+    if (
+        tx.tables.level >= replay_rules.PEERS_KEEP_JWT
+        and (merged := peer_entry_row(tx.tables, destination)) is not None
+    ):
         set_peer_entry(tx, destination, merged.entry)
 
 

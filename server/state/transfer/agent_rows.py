@@ -9,16 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from rostra.server.state import replay_rules
 from rostra.server.state.discovery.catalog import SERF_HEALTH, invalidate_instance, invalidate_node, remove_node
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Pair, Table
 from rostra.server.state.engine.rows import NodeRow
 from rostra.server.state.engine.transaction import Tables, Tx
-from rostra.server.state.key_value.lock import CLOSED_LOCKS_LEVEL
 from rostra.server.state.key_value.session import end_sessions_of_check
-
-#: The feature level from which a restore keeps these rows.
-AGENT_ROWS_LEVEL = 9
 
 
 def keep_agent_rows(tx: Tx, current: Tables, *, is_foreign: bool) -> None:
@@ -68,7 +65,7 @@ def _keep_node(tx: Tx, current: Tables, node: NodeRow) -> None:
     _follow_sessions(tx, current, node.name, name)
     for _, check_id in saved_checks:
         statuses = [restored.checks.rows[key].status for key in restored.checks_like(name, check_id)]
-        if statuses and check_id == SERF_HEALTH and restored.level >= CLOSED_LOCKS_LEVEL:
+        if statuses and check_id == SERF_HEALTH and restored.level >= replay_rules.RESTORE_KEEPS_FAILED_SESSIONS:
             continue  # the leader ends the sessions of a failed node, after its failure timeout
         if not statuses or "critical" in statuses:
             end_sessions_of_check(tx, name, check_id, "check-critical" if statuses else "check-gone")

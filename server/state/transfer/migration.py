@@ -12,6 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from msgspec import Struct
 
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.effects import BecameHome, MigrationBegun, SessionCreated
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
@@ -37,8 +38,6 @@ _NEXT = {
     GOING_BACK: (FOLLOWING, WRITING_BEHIND),
     FINAL: ("",),
 }
-#: From this feature level on, an import raises the minimum index of KV queries.
-IMPORT_FLOOR_LEVEL = 9
 _WATCH_KEY = "table:migration"
 NOT_MIGRATING = "this cluster is not migrating: begin with `rostra migrate follow`"
 
@@ -227,7 +226,7 @@ class ImportRows(Struct, ServerCommand, frozen=True):
             tx.effect(SessionCreated(session.id))
         for fields in self.keys:
             _import_key(tx, KVRow(*fields))
-        if self.keys and tables.level >= IMPORT_FLOOR_LEVEL:
+        if self.keys and tables.level >= replay_rules.IMPORT_FLOOR:
             # The rows have Consul's indexes. Without this, a listing's index would fall when a snapshot is loaded.
             tx.put(tables.floors, "kv", tx.index)
         for key in self.deleted_keys:

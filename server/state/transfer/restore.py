@@ -19,6 +19,7 @@ from typing import Annotated, Any, ClassVar
 
 from msgspec import Struct
 
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.effects import LockClosed
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
@@ -27,13 +28,13 @@ from rostra.server.state.engine.snapshot import Loader
 from rostra.server.state.engine.transaction import OperatorCommand, ServerCommand, Tables, Tx
 from rostra.server.state.engine.watch_keys import parent_directories
 from rostra.server.state.federation.independence import is_newly_independent
-from rostra.server.state.federation.lineage import LINEAGE_LEVEL, last_replicated_change, lineage_of, new_span, only_for
+from rostra.server.state.federation.lineage import last_replicated_change, lineage_of, new_span, only_for
 from rostra.server.state.federation.primary import followed, has_reached_primary
 from rostra.server.state.federation.replication import REPLICATED, Change, is_replicated, overwrite, table_of
 from rostra.server.state.history.restoring import adapt_history, add_gaps
-from rostra.server.state.key_value.lock import CLOSED_LOCKS_LEVEL, close_lock
+from rostra.server.state.key_value.lock import close_lock
 from rostra.server.state.membership.departure import SettleTokens
-from rostra.server.state.transfer.agent_rows import AGENT_ROWS_LEVEL, keep_agent_rows
+from rostra.server.state.transfer.agent_rows import keep_agent_rows
 from rostra.server.state.transfer.restored_locks import displaced_holders, take_displaced_locks
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.feature_level import Since
@@ -44,8 +45,6 @@ CHUNKS_MAX = 4096
 INDEX_MARGIN = 100_000_000
 #: Far below 2**53, above which some JSON clients round numbers.
 RAISED_INDEX_MAX = 1 << 48
-#: From this feature level on, a restored node loses its ID if a node of another name keeps that ID.
-UNIQUE_IDS_LEVEL = 9
 _OTHER = "another state was sent meanwhile, or this one too slowly: nothing was replaced"
 
 
@@ -114,10 +113,10 @@ class ReplaceState(Struct, ServerCommand, frozen=True):
         add_gaps(new, loaded.index, index, tx.at_ms)
         adapt_history(new, tables, index, tx.at_ms, keeps_replicated=keeps_replicated(tables))
         take_over(new, tables, keeps_replicated=keeps_replicated(tables))
-        if tables.level < CLOSED_LOCKS_LEVEL:  # this starts only timers, so the state equals that of older servers
+        if tables.level < replay_rules.RESTORE_CLOSES_LOCKS:  # this starts only timers
             for key, holder in displaced_holders(tables, new):
                 close_lock(tx, key, holder)
-        if tables.level >= AGENT_ROWS_LEVEL:
+        if tables.level >= replay_rules.RESTORE_KEEPS_AGENT_ROWS:
             _adapt_to_agents(tx, new, index, is_foreign=bool(self.index))
         if is_newly_independent(new):
             new.independence.put("", index)
@@ -162,7 +161,7 @@ class RaiseIndex(Struct, OperatorCommand, frozen=True):
 
 def keeps_replicated(tables: Lookups) -> bool:
     """Return True if a restore at this site leaves what the primary owns as it is."""
-    return tables.level >= LINEAGE_LEVEL and has_reached_primary(tables)
+    return tables.level >= replay_rules.RESTORE_KEEPS_REPLICATED and has_reached_primary(tables)
 
 
 def take_over(new: Tables, old: Tables, *, keeps_replicated: bool = False) -> None:
@@ -184,7 +183,7 @@ def take_over(new: Tables, old: Tables, *, keeps_replicated: bool = False) -> No
             row = new.nodes.get(new.node_name(name))
             if row is not None:
                 other = new.nodes.get(name_of(node.id, ""))
-                if other is not None and other is not row and old.level >= UNIQUE_IDS_LEVEL:
+                if other is not None and other is not row and old.level >= replay_rules.RESTORE_UNIQUE_IDS:
                     new.nodes.put(other.name, other._replace(id=""))
                 new.nodes.put(row.name, row._replace(id=node.id))
 
@@ -193,7 +192,7 @@ def _adapt_to_agents(tx: Tx, new: Tables, index: int, *, is_foreign: bool) -> No
     """Make the restored locks, catalog and generated tokens agree with the current agents, before readers see them."""
     changes = Tx(new)
     changes.begin(index, tx.cluster_id, tx.at_ms, tx.actor)
-    if new.level >= CLOSED_LOCKS_LEVEL:
+    if new.level >= replay_rules.RESTORE_CLOSES_LOCKS:
         take_displaced_locks(changes, tx.tables)
     keep_agent_rows(changes, tx.tables, is_foreign=is_foreign)
     SettleTokens().apply(changes)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.rows import SessionRow
 from rostra.server.state.engine.transaction import Tables, Tx
 from rostra.server.state.key_value.kv import take_lock, write_row
 from rostra.server.state.key_value.lock import (
-    CLOSED_SLOTS_LEVEL,
     RESTORED,
     HoldRow,
     close_lock,
@@ -27,7 +27,7 @@ def take_displaced_locks(tx: Tx, current: Tables) -> None:
     The snapshot's holder of a closed lock loses it too. Its client may be a contender by now, and would start at once.
     """
     restored = tx.tables
-    if restored.level < CLOSED_SLOTS_LEVEL:
+    if restored.level < replay_rules.RESTORE_SPARES_CLOSED_LOCKS:
         _take_at_level_11(tx, current)
         return
     displaced = list(_held_only_in(current, restored))

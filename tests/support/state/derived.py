@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
+from rostra.server.state import replay_rules
 from rostra.server.state.engine.dedup import Clients
 from rostra.server.state.engine.entry import read_entry
 from rostra.server.state.engine.resource import Table
 from rostra.server.state.engine.snapshot import Loader, capture
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
-from rostra.server.state.transfer.migration import IMPORT_FLOOR_LEVEL
 
 #: While a test fills the state with more commands of one kind than this, the intervals between the checks double.
 FILLING_COMMANDS = 32
@@ -27,7 +27,7 @@ SMALL_ROWS = 256
 
 def _directory_indexes(tables: Tables) -> dict[str, int]:
     """Return the indexes above the floor. At earlier feature levels, the index of an import is not stored."""
-    if tables.level < IMPORT_FLOOR_LEVEL and "table:migration" in tables.watch_keys.rows:
+    if tables.level < replay_rules.IMPORT_FLOOR and "table:migration" in tables.watch_keys.rows:
         return {}
     return {name: index for name, index in tables.kv_directories.items() if index > tables.floors.rows["kv"]}
 

@@ -11,7 +11,7 @@ from rostra.server.state.discovery.health import ConnectInstances, ServiceInstan
 from rostra.server.state.key_value.kv import GetKey, ListKeys, SetKey
 from rostra.server.state.key_value.session import CreateSession, DestroySession
 from rostra.server.state.membership.cluster import BindNode, RaiseLevel, ReapTombstones
-from rostra.server.state.transfer.agent_rows import AGENT_ROWS_LEVEL
+from rostra.server.state.replay_rules import RESTORE_KEEPS_AGENT_ROWS
 from rostra.server.state.transfer.restore import ReplaceState
 from tests.support.state.log import FOUNDING, Log
 from tests.support.state.restore import dump, replace, stage
@@ -19,7 +19,7 @@ from tests.support.state.restore import dump, replace, stage
 NODE_ID = f"{1:08}-0000-0000-0000-{0:012}"
 
 
-def cluster(level: int = AGENT_ROWS_LEVEL) -> Log:
+def cluster(level: int = RESTORE_KEEPS_AGENT_ROWS) -> Log:
     log = Log()
     log.do(FOUNDING)
     log.do(RaiseLevel(level))
@@ -121,7 +121,7 @@ def test_check_that_follows_a_session_agrees_with_the_restored_sessions() -> Non
 
 
 def test_lower_feature_level_restores_all_rows_as_older_servers_do() -> None:
-    log = cluster(AGENT_ROWS_LEVEL - 1)
+    log = cluster(RESTORE_KEEPS_AGENT_ROWS - 1)
     register(log, "n1", "db", "critical")
     before = catalog(log)
     chunks = dump(log.store)
