@@ -39,7 +39,7 @@ def random_content(chance, cluster):
         return [{"source": s, "destination": d, "action": chance.choice(["allow", "deny"]), **about} for s, d in pairs]
 
     intentions = some(SOURCES, DESTINATIONS) + some(SOURCES, ["z"])
-    if cluster == "without entries":
+    if cluster == "too large":
         return {"owner": OWNER, "intentions": intentions}
     moved = {one["destination"] for one in intentions if one["destination"] != "z" and chance.random() < 0.2}
     if cluster != "primary":
@@ -96,14 +96,14 @@ def results_of(content):
     return results(rules, {one["Name"] for entry in content.get("exports", ()) for one in entry["Services"]})
 
 
-@pytest.mark.parametrize("cluster", ["primary", "secondary's order", "without entries"])
-def test_caller_with_the_same_result_under_both_inventories_never_sees_another(agent, module, cluster):
+@pytest.mark.parametrize("cluster", ["primary", "secondary's order", "too large"])
+def test_caller_with_the_same_result_under_both_inventories_never_sees_another(agent, module, cluster, monkeypatch):
+    if cluster == "too large":  # for one transaction, so each intention is written singly
+        monkeypatch.setitem(module.write_together.__globals__, "_BODY_CHARS_MAX", 0)
     plain = module.Api(agent.api.address)
     seen = []
 
     def ask(method, path, *arguments, **options):
-        if cluster == "without entries" and path[0] == "config":
-            return None  # as an agent of release 0.1.0 responds
         response = plain.ask(method, path, *arguments, **options)
         if method != "GET":
             seen.append(results_in(plain))

@@ -56,7 +56,7 @@ def render(collection: Path, inventory: Path, directory: Path) -> dict[str, Any]
 def _composed(wanted: dict[str, Any]) -> dict[str, Any]:
     agent_config = plugin("module_utils.agent_config")
     kept = dict.fromkeys([*agent_config.KEPT_SWITCHES, "reconnect_timeout"])
-    return json.loads(agent_config.compose(wanted, kept, (), 0))
+    return json.loads(agent_config.compose(wanted, kept, 0))
 
 
 def _knows_variables(collection: Path, inventory: Path) -> bool:

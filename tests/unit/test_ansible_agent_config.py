@@ -14,7 +14,6 @@ OFF = {"offline_start": {"mesh": False, "http": True}}
 REPLACES = {"proxy": {"replace_forwarded_headers": True}}
 WEEK = {"reconnect_timeout": "168h"}
 DAY = {"reconnect_timeout": "24h"}
-ALL_SWITCHES = ["mesh", "http", "replace_forwarded_headers"]
 #: The host's files, what differs from the role's defaults, and the expected settings.
 HOSTS = {
     "new": ({}, {}, NEW | WEEK),
@@ -28,7 +27,6 @@ HOSTS = {
     "upgraded, enabled": ({"rostra.json": {}, "node-id": ""}, {"switches": {"mesh": True}}, ON),
     "set up by hand": ({"node-id": ""}, {}, {}),
     "damaged": ({"rostra.json": [], "node-id": ""}, {}, {}),
-    "old release": ({"rostra.json": ON | REPLACES}, {"unsupported": ALL_SWITCHES, "key_prefixes": ["a/"]}, {}),
 }
 
 
@@ -39,7 +37,7 @@ def test_only_new_hosts_get_the_new_defaults(files, given, expected, tmp_path):
     wanted = {"settings": {"server": True}, "switches": {}, "key_prefixes": [], "kept_by_servers": [], "overrides": {}}
 
     kept = agent_config.kept_settings(tmp_path, tmp_path)
-    text = agent_config.compose(wanted | given, kept, given.get("unsupported", ()), 0)
+    text = agent_config.compose(wanted | given, kept, 0)
 
     assert json.loads(text) == {"server": True} | expected
 
@@ -53,6 +51,6 @@ def test_guessed_address_of_a_server_does_not_replace_one_that_the_host_has(prev
     wanted = {"switches": {}, "key_prefixes": [], "kept_by_servers": [], "overrides": {}, "guessed_servers": guessed}
     wanted["settings"] = {"server": False, "retry_join": ["a", "ssh", "c"]}
 
-    text = agent_config.compose(wanted, agent_config.kept_settings(tmp_path, tmp_path), (), 0)
+    text = agent_config.compose(wanted, agent_config.kept_settings(tmp_path, tmp_path), 0)
 
     assert json.loads(text)["retry_join"] == expected

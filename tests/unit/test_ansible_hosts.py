@@ -2,10 +2,8 @@
 
 import contextlib
 import importlib
-import json
 import os
 import socket
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -90,14 +88,3 @@ def test_only_a_new_listener_on_another_programs_port_is_unusable(load, tmp_path
         assert host_info.unusable_listeners(wanted, [], tmp_path) == [[*wanted[0], "another program uses that port"]]
         assert host_info.unusable_listeners(wanted, wanted, tmp_path) == []
         assert host_info.unusable_listeners(wanted, [], tmp_path / "new") == []
-
-
-def test_switches_are_probed_without_a_pipe_that_a_broken_version_would_close(load, tmp_path):
-    def run_command(words, data=None, **_options):
-        assert data is None
-        is_refused = "proxy" in json.loads(Path(words[-1]).read_text())
-        return (1, "", "invalid config key proxy") if is_refused else (0, "", "")
-
-    module = SimpleNamespace(params={"installation": {"program": "rostra"}}, tmpdir=tmp_path, run_command=run_command)
-
-    assert load("modules.rostra_configure").unsupported_switches(module) == ["replace_forwarded_headers"]

@@ -502,7 +502,7 @@ def test_settings_that_other_variables_write_are_not_attributed_to_rostra_config
     wanted = check(given | {"rostra_datacenters": ["dc1"], "rostra_datacenter": "dc1"}).models["s1"]["agent_config"]
     kept = dict.fromkeys(agent_config.KEPT_SWITCHES, True)
 
-    written = json.loads(agent_config.compose(wanted | {"kept_by_servers": []}, kept, (), 11))
+    written = json.loads(agent_config.compose(wanted | {"kept_by_servers": []}, kept, 11))
 
     assert set(agent_config.setting_names(written)) == agent_config.SETTINGS_OF_VARIABLES
 

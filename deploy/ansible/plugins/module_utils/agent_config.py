@@ -7,14 +7,14 @@ applications get, or remove nodes. Any other host keeps its values, or their abs
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from .shapes import as_list, field
 
-#: {key: its block} of the switches whose values a host keeps. Older releases refuse some of them.
+#: {key: its block} of the switches whose values a host keeps.
 KEPT_SWITCHES = {"mesh": "offline_start", "http": "offline_start", "replace_forwarded_headers": "proxy"}
 _ON_FOR_NEW_HOSTS = ("mesh", "http")
 #: The settings that the plays write without rostra_config.
@@ -49,15 +49,15 @@ def kept_settings(config_dir: Path, data_dir: Path) -> dict[str, Any]:
     return {**kept, **{name: _at(config, name) for name in ("reconnect_timeout", "retry_join")}}
 
 
-def compose(wanted: Mapping[str, Any], kept: Mapping[str, Any], unsupported: Collection[str], held_level: int) -> str:
+def compose(wanted: Mapping[str, Any], kept: Mapping[str, Any], held_level: int) -> str:
     """Return the file's text. `wanted` is the role's variable `rostra_agent_config`."""
     config = wanted["settings"]
     for key, block in KEPT_SWITCHES.items():
         chosen = wanted["switches"].get(key)
         value = kept[key] if chosen is None else chosen
-        if value is not None and key not in unsupported:
+        if value is not None:
             config = merged(config, {block: {key: value}})
-    if wanted["key_prefixes"] and "http" not in unsupported:
+    if wanted["key_prefixes"]:
         config = merged(config, {"offline_start": {"key_prefixes": wanted["key_prefixes"]}})
     # A new server copies the timeout, or its absence, from the existing servers.
     timeouts = [one["reconnect_timeout"] for one in (kept, *wanted["kept_by_servers"]) if "reconnect_timeout" in one]

@@ -56,20 +56,16 @@ def revoke_removed(api: Api, name: str, force: bool) -> list[Fields] | None:
 
     Without `force`, a name whose key is unknown keeps its tokens, because they may be meant for a new host.
     """
-    for action in ("revoke",) if force else ("revoke-previous", "revoke"):  # older versions have only the last
-        try:
-            return _revoke(api, name, action)
-        except Refused as error:
-            if "no member is called" in str(error):
-                return None
-            if action == "revoke":
-                raise
-    return None
+    try:
+        return _revoke(api, name, "revoke" if force else "revoke-previous")
+    except Refused as error:
+        if "no member is called" in str(error):
+            return None
+        raise
 
 
 def _revoke(api: Api, name: str, action: str) -> list[Fields]:
-    report = api.ask("PUT", ["operator", "node", name, action], query={"report": "true"})
-    return report["Tokens"] if isinstance(report, dict) else []
+    return api.ask("PUT", ["operator", "node", name, action], query={"report": "true"})["Tokens"]
 
 
 def delete_host_tokens(api: Api, names: Collection[str]) -> set[str]:

@@ -78,12 +78,7 @@ def _commit(
         return set()
     of_entries = {name for kind, name in entries if kind == INTENTIONS}
     for _attempt in range(_ATTEMPTS_MAX):
-        try:
-            stored = _read(api, {INTENTIONS, *(kind for kind, _name in entries)})
-        except Refused as error:
-            if entries or error.status not in (400, 404, 500):
-                raise
-            return set()  # the cluster is too old for entries
+        stored = _read(api, {INTENTIONS, *(kind for kind, _name in entries)})
         for key in ((INTENTIONS, name) for name in of_entries if compared is not None):
             if stored.get(key, {}).get("ModifyIndex") != compared.get(key):  # it may have a new deny
                 raise Refused(409, f"another writer has just changed the intentions of {key[1]}: try again")

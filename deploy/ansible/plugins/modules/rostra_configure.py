@@ -36,10 +36,6 @@ options:
     description: The feature level to hold, or 0.
     type: int
     default: 0
-  is_upgrade:
-    description: Whether another version has just been activated.
-    type: bool
-    default: false
 """
 
 EXAMPLES = r"""
@@ -62,22 +58,13 @@ held_level:
   description: The feature level that the configuration holds, or 0.
   returned: success
   type: int
-unsupported:
-  description: The switches that the active version refuses, if that had to be found out.
-  returned: success
-  type: list
 """
 
 import json
-from functools import cache
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
-from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import (
-    KEPT_SWITCHES,
-    compose,
-    kept_settings,
-)
+from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import compose, kept_settings
 from ansible_collections.rostra.rostra.plugins.module_utils.changes import changes, redacted
 from ansible_collections.rostra.rostra.plugins.module_utils.host_files import Access, HostFiles, read_text
 
@@ -90,34 +77,6 @@ def run(module: AnsibleModule, *command: str) -> tuple[int, str]:
     return status, (output + errors).strip()
 
 
-def level_to_hold(module: AnsibleModule) -> int:
-    """Return the `max_feature_level` to write, or 0 if none is wanted or the active version lacks the setting."""
-    wanted = module.params["max_feature_level"]
-    installation = module.params["installation"]
-    if wanted <= 0:
-        return 0
-    if "-max-feature-level" in run(module, installation["program"], "agent", "-help")[1]:
-        return wanted
-    level = run(module, installation["python"], "-Ic", "from rostra.wire.rpc import LEVEL; print(LEVEL)")[1]
-    if not level.isdigit() or int(level) > wanted:
-        module.fail_json(
-            msg=f"this version has feature level {level}, and cannot apply rostra_max_feature_level:"
-            " correct that variable, or set it to 0"
-        )
-    return 0
-
-
-def unsupported_switches(module: AnsibleModule) -> list[str]:
-    file = Path(module.tmpdir, "switch.json")  # a version that cannot start would break a pipe, and hide its own error
-    unsupported = []
-    for key, block in KEPT_SWITCHES.items():
-        file.write_text(json.dumps({block: {key: True}}))
-        if block in run(module, module.params["installation"]["program"], "validate", str(file))[1]:
-            unsupported.append(key)
-    return unsupported
-
-
-@cache
 def config_errors(module: AnsibleModule, text: str) -> str:
     file = Path(module.tmpdir, "rostra.json")
     file.write_text(text)
@@ -132,18 +91,14 @@ def write_config(module: AnsibleModule, files: HostFiles, held_level: int) -> di
     wanted = json.loads(module.params["config"])
     kept = kept_settings(config_dir, Path(installation["data_dir"]))
     before = read_text(path)
-    text = compose(wanted, kept, (), held_level)
-    unsupported = []
-    if module.params["is_upgrade"] or (text != before and config_errors(module, text)):
-        unsupported = unsupported_switches(module)
-        text = compose(wanted, kept, unsupported, held_level)
+    text = compose(wanted, kept, held_level)
     if text != before and (errors := config_errors(module, text)):
         errors = redacted(errors, wanted["vault_values"])
         module.fail_json(msg=f"the inventory's settings are invalid, so {path} was not changed: {errors}")
     lines = changes(read_text(config_dir / "rostra.json") or "", text, wanted["vault_values"])
     summary = "\n".join(lines) or "no setting has changed"
     files.file(path, text, Access(0o640, "root", installation["group"]), summary=summary)
-    return {"config_changed": text != before, "unsupported": unsupported}
+    return {"config_changed": text != before}
 
 
 def write_units(module: AnsibleModule, files: HostFiles) -> None:
@@ -168,7 +123,6 @@ def main() -> None:
             "units": {"type": "dict", "default": {}},
             "verifies_units": {"type": "bool", "default": False},
             "max_feature_level": {"type": "int", "default": 0},
-            "is_upgrade": {"type": "bool", "default": False},
         },
         supports_check_mode=True,
     )
@@ -179,7 +133,7 @@ def main() -> None:
         if module.check_mode and not Path(installation["program"]).exists():
             module.warn("the preview of a new host ends here: it would be configured, join the cluster and start")
             module.exit_json(changed=True, diff=files.diffs, is_installed=False)
-        held_level = level_to_hold(module)
+        held_level = max(module.params["max_feature_level"], 0)
         record = Path(installation["install_dir"], "held")
         if held_level and not record.exists():  # only an upgrade changes it, because only a restart changes the hold
             files.file(record, f"level {held_level}")

@@ -99,7 +99,7 @@ def reload(module: AnsibleModule) -> None:
     installation = module.params["installation"]
     program = installation["program"]
     status, _output, errors = run(module, program, "reload", f"-http-addr=unix://{installation['data_dir']}/agent.sock")
-    if status:  # earlier versions need a token for that, and a signal does not report an invalid file
+    if status:  # a file is invalid, which a signal would not report, or the agent does not respond
         status, _output, problems = run(module, program, "validate", "-quiet", installation["config_dir"])
         if status:
             module.fail_json(msg=f"the agent keeps its previous configuration: {problems.strip()}")

@@ -14,7 +14,7 @@ INDEX_BYTES_MAX = 65536
 
 
 def wheels_in(archive: str) -> list[str]:
-    """Return the file names of an archive's wheels. Archives of earlier releases have no index."""
+    """Return the file names of an archive's wheels. An archive without an index is read whole."""
     try:
         with tarfile.open(archive) as tar:
             first = tar.next()

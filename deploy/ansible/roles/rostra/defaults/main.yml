@@ -2,7 +2,7 @@
 # A variable that is undefined or null removes nothing. If it has something to remove, the play stops: write [], {}, false or 0 for that.
 
 # Set one of these: the archive from `make wheelhouse`, or the Debian package from `make deb`. Hosts need no internet access.
-# With a pattern, such as build/rostra-0.5.0-py*.tar.gz, each host gets the archive for its Python and architecture.
+# With a pattern, such as build/rostra-0.7.0-py*.tar.gz, each host gets the archive for its Python and architecture.
 rostra_wheelhouse: ""
 rostra_package: ""
 rostra_version: >-
@@ -165,4 +165,3 @@ rostra_recovery_key: ""
 rostra_block_source: ""
 rostra_block_destination: "*"
 rostra_block_state: present
-rostra_block_force: false # whether it also denies on hosts that rostra_max_feature_level holds

@@ -184,9 +184,6 @@ argument_specs:
       rostra_block_destination:
         type: raw
         description: Service that C(rostra_block_source) may not call, a list of services, or C(*).
-      rostra_block_force:
-        type: bool
-        description: Whether C(block.yml) also sets the deny on hosts that C(rostra_max_feature_level) holds.
       rostra_block_state:
         type: str
         choices: [present, absent]

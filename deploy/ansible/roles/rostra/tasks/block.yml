@@ -8,7 +8,7 @@
 - name: Tell the agent
   ansible.builtin.command:
     argv: >-
-      {{ ['rostra', 'intention'] + (['block', '-force=' ~ rostra_model.block_force | lower] if rostra_model.block_state == 'present' else ['unblock'])
+      {{ ['rostra', 'intention', 'block' if rostra_model.block_state == 'present' else 'unblock']
       + ['-format=json', '-http-addr=' ~ rostra_api, '--'] + item }}
   loop: "{{ rostra_model.blocked_pairs }}"
   register: rostra_blocked

@@ -14,5 +14,4 @@
     rostra_client_report: "{{ rostra_asked_client.json | default({'Node': inventory_hostname, 'Error': rostra_why_not}) }}"
   vars:
     rostra_why_not: >-
-      {{ 'the host is unreachable' if rostra_asked_client.unreachable | default(false)
-      else 'the agent is too old' if rostra_asked_client.status | default(0) == 404 else 'the agent does not respond' }}
+      {{ 'the host is unreachable' if rostra_asked_client.unreachable | default(false) else 'the agent does not respond' }}

@@ -6,5 +6,4 @@
     units: "{{ dict(rostra_model.unit_files | zip(query('ansible.builtin.template', *(rostra_model.unit_files | map('regex_replace', '$', '.j2'))))) }}"
     verifies_units: "{{ rostra_host.systemd >= 250 }}"
     max_feature_level: "{{ rostra_model.max_feature_level }}"
-    is_upgrade: "{{ rostra_is_upgrade | default(false) }}"
   register: rostra_configured

@@ -120,7 +120,7 @@
       no_log: true
       register: rostra_losses
       changed_when: false
-      failed_when: false # an earlier release lacks the command
+      failed_when: false # no_log would hide the error, so the next task shows it
 
     - name: List the denies and services that the snapshot lacks
       ansible.builtin.debug:

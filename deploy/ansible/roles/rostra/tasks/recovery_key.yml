@@ -8,7 +8,7 @@
     CONSUL_HTTP_ADDR: "{{ rostra_api }}"
   register: rostra_key_status
   changed_when: false
-  failed_when: false # an older version has no such command
+  failed_when: false # a later task warns; in check mode, Rostra may not be installed
   check_mode: false
 
 - name: Create the recovery key
@@ -24,15 +24,14 @@
   when:
     - rostra_key_status.rc | default(1) == 0
     - rostra_model.replace_recovery_key or not (rostra_key_status.stdout | from_json).ID
-  changed_when: rostra_key_created.rc == 0
-  failed_when: rostra_key_created.rc != 0 and 'level' not in rostra_key_created.stderr # some servers are not upgraded yet
+  changed_when: true
 
 - name: Warn that the cluster has no recovery key
   ansible.builtin.debug:
     msg: >-
-      No recovery key was created, so the cluster may not be recoverable from a snapshot. Upgrade all servers, and run this play
-      again. {{ rostra_key_created.stderr | default(rostra_key_status.stderr | default('')) }}
-  when: not ansible_check_mode and (rostra_key_status.rc | default(1) != 0 or rostra_key_created.rc | default(0) != 0)
+      No recovery key was created, so the cluster may not be recoverable from a snapshot. Run this play again once
+      `rostra recovery-key status` works. {{ rostra_key_status.stderr | default('') }}
+  when: not ansible_check_mode and rostra_key_status.rc | default(1) != 0
 
 - name: See whether a key is waiting to be fetched
   ansible.builtin.stat:

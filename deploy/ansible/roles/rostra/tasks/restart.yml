@@ -1,5 +1,5 @@
 ---
-# Restart a host whose settings, libraries or proxies await a restart. `restarting.json` records the state before. It stays after a
+# Restart a host whose settings or libraries await a restart. `restarting.json` records the state before. It stays after a
 # failure, so that the next run does not pass over this host.
 - name: Check for an unfinished restart
   ansible.builtin.import_tasks: unfinished_restart.yml
@@ -7,8 +7,13 @@
 - name: Examine the host
   when: not rostra_unfinished.stat.exists
   block:
-    - name: Read the conditions
-      ansible.builtin.import_tasks: earlier_proxies.yml
+    - name: Read the agent's conditions
+      ansible.builtin.uri:
+        url: http://localhost/v1/agent/conditions
+        unix_socket: "{{ rostra_model.data_dir }}/agent.sock"
+        use_proxy: false
+      register: rostra_conditions
+      check_mode: false
       when: not rostra_model.restart_all
 
     - name: Find replaced libraries
@@ -34,7 +39,7 @@
     rostra_due_for_node: >-
       {{ rostra_conditions.json.Conditions | selectattr('Part', 'eq', 'pending restart') | map(attribute='Problem') | list
       + rostra_libraries | select('match', 'rostra(-server)? ') | list }}
-    rostra_due_for_proxies: "{{ [rostra_earlier_proxies] | select | list + rostra_libraries | select('match', 'rostra-proxies ') | list }}"
+    rostra_due_for_proxies: "{{ rostra_libraries | select('match', 'rostra-proxies ') | list }}"
 
 - name: Report the reason for the restart
   ansible.builtin.debug:

@@ -17,21 +17,6 @@
     state: restarted
     daemon_reload: true
 
-- name: Remove the offline state if this version cannot keep it current
-  ansible.builtin.file:
-    path: "{{ rostra_model.data_dir }}/offline"
-    state: absent
-  when: "'mesh' in rostra_configured.unsupported | default([])"
-
-- name: Remove the stored services and keys if this version cannot keep them current
-  ansible.builtin.file:
-    path: "{{ rostra_model.data_dir }}/offline/{{ rostra_stored_file }}"
-    state: absent
-  loop: [catalog, keys]
-  loop_control:
-    loop_var: rostra_stored_file
-  when: "'http' in rostra_configured.unsupported | default([])"
-
 - name: Wait until all servers are healthy again
   ansible.builtin.include_tasks: healthy.yml
 
