@@ -44,17 +44,13 @@ class ClosedLocks:
     async def _replicate_recovery(self) -> None:
         """Take all locks from their holders, and make later leaders refuse acquisitions too.
 
-        Below the feature levels for that, the holders stay, and only this server refuses.
+        Below the feature level of `TakeAllLocks`, the holders stay.
         """
         node = self._node
         if left_s := node.recovery_left_s():
             await node.level.raise_it()
-            level = node.level.in_force
-            if level < CloseAllLocks.since:
-                node.holders_replaced.set()
-                return
             await node.own_write(CloseAllLocks(math.ceil(left_s * 1000)), hold_s=2)
-            if level >= TakeAllLocks.since:
+            if node.level.in_force >= TakeAllLocks.since:
                 await node.own_write(TakeAllLocks(), hold_s=2)
         node.holders_replaced.set()
         node.recovered_at = None

@@ -3,15 +3,15 @@
 The lock itself is the session ID in the key's row (`kv.py`). Whatever removes that ID calls `lose_lock`.
 
 A *closed* lock cannot be acquired (`wire/conventions/lock_timing.py`). Its row in `closed_locks` survives restores and
-changes of leader. Only the leader knows when the time has passed, and then proposes `OpenLocks`. A short `LockDelay`,
-or a lower feature level, gets no row: only the servers' timers refuse the acquisition. The row of a contender key also
+changes of leader. Only the leader knows when the time has passed, and then proposes `OpenLocks`. A short `LockDelay`
+gets no row: only the servers' timers refuse the acquisition. The row of a contender key also
 closes the slot that its session had in a semaphore (`semaphore.py`).
 
 Whatever gives a key a holder asks `may_gain_holder` first. The only exception is the copy of a live migration, because
 Consul has already granted those locks.
 
 A *hold* is the period during which one session has a lock. The newest 1,024 ended holds are kept for operators, even
-for deleted keys. Servers of the first release lack these tables, so nothing is recorded until all servers are upgraded.
+for deleted keys.
 """
 
 from __future__ import annotations
@@ -114,7 +114,6 @@ class OpenLocks(Struct, ServerCommand, frozen=True):
     """Open closed locks, each given as (key, modify index of its row). One that was closed again stays closed."""
 
     kind: ClassVar[str] = "lock.open"
-    since: ClassVar[int] = 11
     locks: tuple[tuple[str, int], ...]
 
     def apply(self, tx: Tx) -> None:
@@ -129,7 +128,6 @@ class CloseAllLocks(Struct, ServerCommand, frozen=True):
     """Close every free lock, because a recovery may have lost its acquisition."""
 
     kind: ClassVar[str] = "lock.close-all"
-    since: ClassVar[int] = 11
     closed_ms: int
 
     def apply(self, tx: Tx) -> None:

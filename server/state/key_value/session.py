@@ -50,7 +50,7 @@ class CreateSession(Struct, frozen=True):
     ttl_ms: int = 0
     node_checks: tuple[str, ...] = ("serfHealth",)
     service_checks: tuple[str, ...] = ()
-    # These fields are sent only if those above cannot express the request, because older servers cannot apply them.
+    # These fields are sent only if those above cannot express the request.
     checks: tuple[str, ...] = ()
     ttl: str = ""
     lock_delay_ns: int = -1
