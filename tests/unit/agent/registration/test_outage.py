@@ -106,8 +106,8 @@ async def test_response_says_that_a_failure_in_doubt_is_not_in_the_catalog():
         assert not await is_synced("WEB")
         assert await is_synced("down")  # it is in doubt too, but the catalog already has its failure
         await w.local.set_ttl_status("service:web", "warning")
+        await eventually(lambda: w.checks()["service:web"] == "warning")
         assert await is_synced("web")
-        assert w.checks()["service:web"] == "warning"
 
 
 async def test_a_replaced_instance_stays_listed_until_its_successor_has_recovered():
