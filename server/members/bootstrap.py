@@ -64,6 +64,8 @@ FIRST_ROUND_S = 1.0
 CALL_S = 3.0
 #: The maximum number of times that a call's timeout is doubled after failures.
 LONGER_MAX = 3
+#: The periods between the hellos of a server that waits for admission. Each costs a TLS handshake.
+WAITING_PERIODS = 10
 #: Calls the server at "host:port" and returns (its response, its TLS-verified key hash). May raise any exception.
 Ask = Callable[[str, str, dict[str, object]], Awaitable[tuple[dict[str, object], str]]]
 
@@ -259,6 +261,8 @@ class Bootstrap:
             elif c.kind == JOIN:
                 delay_s = JOIN_EVERY_S
                 self._store(self._protocol.handle_join_reply(reply, key_hash))
+            elif c.kind == HELLO and self._protocol.existing is not None:
+                delay_s = max(period_s * WAITING_PERIODS, took_s)
             state.failures = 0
             state.answered = True
             if reason := reply.get("reason"):
