@@ -5,6 +5,8 @@ and stops if it meets an unknown command. So each new command and field declares
 current level (`ClusterRow.level`) that all its servers support, and the leader refuses commands that need a higher one.
 Raise LEVEL once per release that adds a command or field.
 
+Nodes and linked sites below OLDEST_LEVEL are refused in the hello, so only stored data can have a lower level.
+
 The setting `max_feature_level` *holds* a node at a level, so that a release of that level can still read its data.
 """
 
@@ -12,71 +14,14 @@ from __future__ import annotations
 
 import functools
 import inspect
+import re
 import typing
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-#: 1: a hello that says nothing, from before 0.1.0.
-#: 2: `propose` and `act` between servers end with their caller. This is release 0.1.0.
-#: 3: a cluster has a level; events; another state in the place of the present one; transactions; who held a lock;
-#:    configuration entries, and intentions for requests; the guard; twice as many clients are remembered.
-#: 4: transactions that only report errors; ACL rules in every spelling that Consul accepts.
-#:    The mesh CA's configuration may have `cluster_id`.
-#:    Named ports, socket paths and localities in the catalog.
-#:    Vault's auth methods and TLS settings in the mesh CA's configuration. Sealed secrets of tokens.
-#:    Transactions with `get-or-empty` or up to 128 operations. A token's name, and an auth method's format for it.
-#:    Checks that follow a session. A prepared query's `Failover.Targets`. `Defaults` and `TLS` of an api-gateway, and
-#:    `Limits` and `TLS` of a tcp-route's service. The recovery key, and recovery data in saved snapshots.
-#: 5: links to other datacenters, and following a primary.
-#:    Imported services, and the trust bundles of linked sites.
-#:    Peerings, and `Peer` in a prepared query's `Failover.Targets`.
-#:    The verb "fetch", a barrier with a batch of reads.
-#: 6: a site records whether it is independent, and which history of the primary's data it has.
-#:    The removal of a link withdraws the links that it introduced.
-#:    Errors have a reason, in RPC frames and in the stored results of writes.
-#:    The query `acl.index`.
-#:    Peers' intentions keep the `JWT` of an entry whose last other source is deleted.
-#:    The command `state.raise-index`.
-#:    The history of versions, with its commands and queries. `cas` in the commands of intentions.
-#:    The RPC methods of the timeline, and a time range for the audit log.
-#:    The field `is_restored` of `acl.set-policy`.
-#:    The live migration from Consul.
-#: 7: `feature_level` in the card of a linked site.
-#:    ACL policies of more than 65,536 characters.
-#:    The verb "applied" between servers.
-#:    Progress chunks before the status of a read of another datacenter.
-#:    The query `catalog.counts`.
-#:    The command `acl.localize-tokens`.
-#:    The `subject` of a login's token, which also follows the actor of the token's writes.
-#:    The command `history.undo`, the RPC methods of the history, and the extent of a write in its versions.
-#:    `is_exact` of `history.purge`. A restore keeps the prefixes that have history.
-#:    The templated policy `builtin/nomad-client` without a name.
-#:    `owns_ports` and `moved_ports` in an attached host's `consul-agent.json`.
-#: 8:
-#:    The RPC methods `own-node.*`, and the state of each row of `refusals.list`.
-#:    The commands `departure.*`, a member's reconnect timeout and absence, and the RPC method `member.usage`.
-#:    `CloseStaleConnections` of a service-resolver.
-#:    Signals raise the indexes of empty KV listings, and of the lists of services and checks.
-#:    The RPC methods `host-denies.*`.
-#:    The `intermediates` of a linked site's trust bundle.
-#:    The command `lineage.begin-term`, and the `terms` of a lineage. `with_policies` of `acl.localize-tokens`.
-#:    The RPC method `raft.checksums`. The role `client-only` in node certificates.
-#:    Routes that wait for a protocol. Zeros in the `Consecutive` fields of a `PassiveHealthCheck`.
-#:    `Word` and `AllowPreflight` in JWT requirements.
-#: 9:
-#:    The RPC methods `refused-traffic.*`.
-#:    The RPC method `member.revoke-previous`, and the report of `member.revoke`.
-#:    A restore gives no two nodes one ID. `migration.import` raises the minimum index of KV queries.
-#:    A restore keeps the catalog rows that agents own, and settles generated tokens at once.
-#: 10:
-#:    The commands `failure.*`, and a member's `session_failure_timeout_ms`.
-#: 11:
-#:    The table of closed locks, and the commands `lock.*`.
-#:    A restore closes the locks that change their holder, and keeps the sessions of failed nodes.
-#:    The removal of a member with a raised `session_failure_timeout` ends its sessions first.
-#:    The barrier mode "lease".
-#:    `tags` and `held_for` of the health guard's losses.
+#: The levels of stored data, by release: 0.1.0 has 2, 0.2.0 has 4, 0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 9, 0.6.0 has 10
+#: and 0.7.0 has 11. Development builds wrote the other levels. `server/state/replay_rules.py` says how they differ.
 #: 12:
 #:    The `hash` of a token's block. `acl.delete-method` leaves none of the method's tokens, or is refused.
 #:    `check_revocations` and `revoked` in the RPC methods of a restore.
@@ -94,7 +39,10 @@ FIRST_LEVEL = 2
 #: raise it, at most to the level of the previous release. Stored data of lower levels still opens.
 OLDEST_LEVEL = 11
 OLDEST_RELEASE = "0.7.0"
-HELD_LEVEL_MIN = OLDEST_LEVEL
+UPGRADE_REMEDY = (
+    f"Either upgrade all nodes to {OLDEST_RELEASE} first and remove any max_feature_level below {OLDEST_LEVEL}, or stop"
+    " all older nodes, servers first, and start them with the new release (docs/operate/upgrade-from-old-releases.md)"
+)
 
 #: In a server's hello to a client that has just been upgraded. Older releases ignore it.
 PREVIOUS_VERSION_FIELD = "previous_version"
@@ -114,7 +62,7 @@ class Hold(NamedTuple):
     def hello_fields(self, in_force: int) -> dict[str, object]:
         """Return a held server's part of its hello, in a cluster at the level `in_force`.
 
-        Releases without the setting read only `level`. They take the server for an older one, and so keep the level.
+        `level` is the one that the server allows, which its peers compare with their OLDEST_LEVEL.
         """
         return {
             "level": max(self.level, in_force),
@@ -215,6 +163,35 @@ def _is_used(what: str, args: Mapping[str, object]) -> bool:
     value = args.get(name)
     rows = value if isinstance(value, (tuple, list)) else (value,)
     return any(isinstance(row, dict) and field in row for row in rows)
+
+
+def outdated_peer(name: str, hello: Mapping[str, object]) -> str:
+    """Describe a peer whose hello announces a level below OLDEST_LEVEL, or return "" for a supported peer.
+
+    A held server announces its hold there. The cluster's own level does not matter, so a new cluster is supported.
+    """
+    level = hello.get("level")
+    level = level if type(level) is int else 1
+    if level >= OLDEST_LEVEL:
+        return ""
+    release = version_in(hello) or "an unknown release"
+    hold = hold_in(hello)
+    return f"{name} runs {release} with {hold}" if hold else f"{name} runs {release}, at feature level {level}"
+
+
+def unsupported(outdated: str) -> str:
+    """Return the message that refuses a node or a site. `outdated` names it, with its release or level."""
+    return f"{outdated}, but feature level {OLDEST_LEVEL} is the oldest that is supported. {UPGRADE_REMEDY}"
+
+
+def is_outdated_release(version: str) -> bool:
+    """Return whether a version precedes OLDEST_RELEASE. An unknown version does not."""
+    found = re.match(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})(\.dev)?", version)
+    if found is None:
+        return False
+    release = tuple(map(int, found.groups()[:3]))
+    oldest = tuple(map(int, OLDEST_RELEASE.split(".")))
+    return release < oldest or (release == oldest and found[4] is not None)
 
 
 def level_in(hello: Mapping[str, object]) -> int:

@@ -11,7 +11,7 @@ from 1 on each connection. The client may follow a request with:
 The server's frames carry the `id` of their request:
 
     [id, "ok", value]                                        the response
-    [id, "err", code, message, reason]                       an error of `errors.py`; no reason below feature level 6
+    [id, "err", code, message, reason]                       an error of `errors.py`
     [id, "rows", flags, index, watch_keys, rows, removed]    a chunk of a row stream, with at most 64 KiB of rows
     [id, "bytes", data]                                      a chunk of a byte stream; "ok" ends the stream
     [id, "credit", n]                                        the client may upload n more chunks
@@ -29,11 +29,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from rostra.wire.bounds import is_node_name
 from rostra.wire.codec import Unknown
-from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, TooLarge, from_wire
-from rostra.wire.feature_level import LEVEL, level_in, version_in
+from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeout, TooLarge, from_wire
+from rostra.wire.feature_level import LEVEL, level_in, outdated_peer, unsupported, version_in
 from rostra.wire.outcome import Outcome
-from rostra.wire.reasons import REASONS_LEVEL, Reason
+from rostra.wire.reasons import Reason
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.frames import (
     ANSWER_FRAME_BYTES_MAX,
@@ -70,7 +71,19 @@ def hello(protocol: str, **about: object) -> bytes:
 
 
 def check_hello(payload: bytes) -> dict[str, object]:
-    """Validate and return the peer's hello. Raises BadRequest if it is not Rostra's, or has an unknown version."""
+    """Return the hello of a supported peer. Raises the errors of `read_hello`, and Denied if the peer is too old."""
+    message = read_hello(payload)
+    name = message.get("name")
+    if outdated := outdated_peer(name if isinstance(name, str) and is_node_name(name) else "the peer", message):
+        raise Denied(unsupported(outdated), Reason.LEVEL_TOO_LOW)
+    return message
+
+
+def read_hello(payload: bytes) -> dict[str, object]:
+    """Validate and return the peer's hello. The caller must refuse an `outdated_peer`.
+
+    Raises BadRequest if the hello is not Rostra's or has an unknown version, and the peer's error if it has one.
+    """
     try:
         message = unpack_first(payload)
     except ValueError as e:
@@ -723,13 +736,11 @@ class Served:
         self.send_error(request_id, error)
 
     def send_error(self, request_id: int, error: RostraError) -> None:
-        fields = error.to_wire() if self.sends_reasons else (error.code, error.message)
-        self.connection.send(pack((request_id, "err", *fields)))
+        self.connection.send(pack((request_id, "err", *error.to_wire())))
 
     @property
     def sends_reasons(self) -> bool:
-        """False if the peer is too old for reasons. A linked site would disconnect on receiving one."""
-        return getattr(self.peer, "level", LEVEL) >= REASONS_LEVEL
+        return True
 
     def on_lost(self, reason: str) -> None:
         streams, self.streams = self.streams, {}

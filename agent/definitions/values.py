@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from rostra.runtime.parsing.flags import BOOLEANS
 from rostra.wire.conventions.lock_timing import SESSION_FAILURE_MAX_S, SESSION_FAILURE_MIN_S
-from rostra.wire.feature_level import LEVEL, OLDEST_LEVEL, OLDEST_RELEASE
+from rostra.wire.feature_level import LEVEL, OLDEST_LEVEL, UPGRADE_REMEDY
 from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import SECOND, parse_duration
 
@@ -232,9 +232,7 @@ def _held_level(value: object) -> int:
         )
     if level < OLDEST_LEVEL:
         raise ValueError(
-            f"cannot be {level}: this release can hold only feature levels {OLDEST_LEVEL} to {LEVEL}. Either finish the"
-            f" upgrade to {OLDEST_RELEASE} first, by removing the setting under that release, or remove the setting,"
-            " stop all nodes and start them with this release, which allows no rollback"
+            f"cannot be {level}: this release can hold only feature levels {OLDEST_LEVEL} to {LEVEL}. {UPGRADE_REMEDY}"
         )
     return level
 

@@ -1,7 +1,8 @@
 """Keeps each node's member status and serfHealth check current, and removes nodes that leave or are revoked.
 
 Each follower reports to the leader when it last heard from each of its agents. The leader passes those reports to
-`failure_detector.py`, and writes the resulting status changes to the Raft log.
+`failure_detector.py`, and writes the resulting status changes to the Raft log. A node that is too old to connect counts
+as failed even though it responds to probes, because its checks and proxies get no updates.
 """
 
 from __future__ import annotations
@@ -13,22 +14,25 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 
 from rostra import CONSUL_API_VERSION
+from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices, next_slice
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.leader.failed_sessions import keeps_sessions
 from rostra.server.leader.failure_detector import BACK_S, GRACE_S, PARTING_S, FailureDetector, Node, Round
 from rostra.server.leader.revocation import revoke_node
 from rostra.server.node.home import hides_failure
+from rostra.server.node.refused_nodes import NODES_MAX
 from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import REPLICA, voters
 from rostra.server.state.discovery.catalog import SERF_HEALTH, Deregister, Register
 from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.key_value.lock import member_of
-from rostra.server.state.membership.cluster import ForgetNode, SetMemberStatus
+from rostra.server.state.membership.cluster import SetMemberStatus
 from rostra.server.state.membership.departure import RemoveMember
 from rostra.server.state.membership.failure import FailNode, serf_health
 from rostra.server.state.membership.join_token import RevokeJoinToken
 from rostra.wire.errors import Conflict, NoLeader, NotFound, RostraError, Timeout
+from rostra.wire.feature_level import is_outdated_release, unsupported
 from rostra.wire.methods import Done
 from rostra.wire.methods.members import REPORT_AGENTS, ConnectedAgents, Revocation
 from rostra.wire.reasons import Reason
@@ -109,7 +113,9 @@ class NodeHealth:
         self._start_round = start_round
         self._start_port_check = start_port_check
         self._liveness = FailureDetector()
-        self._followers: dict[str, tuple[bool, bool]] = {}  # id -> (has_agent, has_witnesses)
+        self._followers: dict[str, bool] = {}  # id -> whether its host has an agent
+        #: The descriptions of the members that a server has refused for their level, until they are heard again.
+        self._outdated: LimitedMap[Node, str] = LimitedMap(NODES_MAX)
         self._compared = self._looked_at = 0  # the slice to compare next; the last round's index
         self._doubted = RateLimited(log, 60.0)
         self._postponed = RateLimited(log, 60.0)
@@ -126,6 +132,7 @@ class NodeHealth:
         self._looked_at = 0
         self._liveness.begin(now)
         self._followers.clear()
+        self._outdated.clear()
         self._refused_until.clear()
 
     @property
@@ -143,7 +150,7 @@ class NodeHealth:
         """Record how many seconds ago this server, or the follower `server_id`, heard from each node's agent.
 
         Each item of `ages` is ((node name, key hash), seconds). The key hash is "" for the agent on a server's own
-        host, and in reports from older versions. An item is ignored if its node name is bound to another key.
+        host. An item is ignored if its node name is bound to another key.
         """
         now = self._node.clock()
         members = self._node.store.tables.members.rows
@@ -152,14 +159,21 @@ class NodeHealth:
             if member is not None and key_hash in ("", member.key_hash) and member.key_hash not in self._parting:
                 via = "" if member.role == "server" else server_id
                 self._liveness.heard((member.name, member.key_hash), now - age_s, via)
+                if self._outdated:
+                    self._outdated.pop((member.name, member.key_hash), None)
 
-    def reported(self, server_id: str, *, has_agent: bool, has_witnesses: bool) -> None:
-        """Record that a follower has reported, whether its host has an agent, and whether it supports indirect
-        probes.
-        """
+    def refused(self, refusals: Iterable[tuple[str, str, str]]) -> None:
+        """Record the members that a server has refused, each as (name, key hash, description). See `heard_ago`."""
+        for name, key_hash, outdated in refusals:
+            member = self._node.store.tables.members.get(name)
+            if member is not None and key_hash in ("", member.key_hash):
+                self._outdated[member.name, member.key_hash] = outdated
+
+    def reported(self, server_id: str, *, has_agent: bool) -> None:
+        """Record that a follower has reported, and whether its host has an agent."""
         self._liveness.reported(server_id, self._node.clock())
         self._node.lock_timers.note_report(server_id)
-        self._followers[server_id] = has_agent, has_witnesses
+        self._followers[server_id] = has_agent
 
     async def force_leave(self, name: str, *, prune: bool) -> None:
         """Mark a dead node as left and remove it from the catalog. With `prune`, also free its name.
@@ -239,13 +253,11 @@ class NodeHealth:
                 await self._remove(member)
 
     async def _remove(self, member: MemberRow) -> None:
-        if self._node.level.in_force >= RemoveMember.since:
-            await self._node.own_write(RemoveMember(member.name, member.key_hash), hold_s=2)
-        else:
-            await self._node.own_write(ForgetNode(name=member.name), hold_s=2)
+        await self._node.own_write(RemoveMember(member.name, member.key_hash), hold_s=2)
 
     async def report(self) -> None:
         """Send the leader this follower's connected agents. Call this every `REPORT_EVERY_S`."""
+        self._node.refused_nodes.update_condition(self._node.store.tables.members.rows)
         peer = self._node.forwarder.route()
         if peer is None or not peer.open:
             return
@@ -257,12 +269,14 @@ class NodeHealth:
                 await (last or self._send_report(peer, []))
 
     def _send_report(self, leader: RpcClient, ages: list[tuple[Node, float]]) -> asyncio.Future[Done]:
-        report: ConnectedAgents = {  # separate lists, because an older leader reads only the first ones
+        report: ConnectedAgents = {
             "names": [name for (name, _), _ in ages],
             "keys": [key for (_, key), _ in ages],
             "ages_ms": [int(age_s * 1000) for _, age_s in ages],
             "has_agent": self._has_agent(),
         }
+        if refused := self._node.refused_nodes.take_unreported():
+            report["refused"] = refused
         call = REPORT_AGENTS.call(leader, report)
         call.add_done_callback(lambda call: call.cancelled() or call.exception())
         return call
@@ -274,6 +288,8 @@ class NodeHealth:
         liveness = self._liveness
         now = self._node.clock()
         self._parting = {key: until for key, until in self._parting.items() if now < until}
+        node.refused_nodes.update_condition(node.store.tables.members.rows)
+        self.refused(node.refused_nodes.take_unreported())
         async for ages in in_slices(self._sessions(), SLICE, ESSENTIAL):
             self.heard_ago(ages)
         self._hear_servers()
@@ -320,7 +336,7 @@ class NodeHealth:
             if server.id == node.node_id:
                 has_agent = self._has_agent()
             else:  # until it has reported, its node stays as it is
-                has_agent, _ = self._followers.get(server.id, (member.status != "alive", False))
+                has_agent = self._followers.get(server.id, member.status != "alive")
             if has_agent:
                 self._liveness.host_is_up((member.name, member.key_hash))
             else:
@@ -330,6 +346,9 @@ class NodeHealth:
         """Return the write that corrects a member's status or catalog entry, or None if both are right."""
         if now < self._refused_until.get(member.name, 0.0) or self._is_leaving(member.name):
             return None
+        outdated = self._outdated.get((member.name, member.key_hash)) if self._outdated else None
+        if member.status == "alive" and outdated and self._liveness.is_silent(member, now):
+            return member, partial(self._fail, member)
         if member.status == "alive":
             return None if self._is_registered(member) else (member, partial(self._register, member, True))
         was_server = member.role == "server" and not member.voter  # heard or not, it has left
@@ -339,9 +358,25 @@ class NodeHealth:
             return None
         if member.status == "failed" and self._passes(member):  # leadership was lost between the writes of `_mark`
             return member, partial(self._register, member, False)
+        if member.status == "failed" and outdated and self._may_explain(member):
+            return member, partial(self._explain, member, outdated)
         if self._is_partly_removed(member):
             return member, partial(self._node.deregister, member.name, member.node_id.lower())
         return None
+
+    def _may_explain(self, member: MemberRow) -> bool:
+        """Return whether a failed node's serfHealth lacks a reason. Writing one would end its sessions too early."""
+        tables = self._node.store.tables
+        name = tables.node_name(member.name)
+        check = tables.checks.get((name, SERF_HEALTH))
+        if check is None or check.output != serf_health(False)["output"]:
+            return False
+        key = name, SERF_HEALTH.lower()
+        return self._node.store.try_read(lambda tables: not tables.sessions_by_check.get(key)) is True
+
+    async def _explain(self, member: MemberRow, outdated: str) -> None:
+        check = serf_health(False) | {"output": f"Agent refused: {unsupported(outdated)}"}
+        await self._node.own_write(Register(node=member.name, skip_node_update=True, checks=(check,)), hold_s=2)
 
     def _is_partly_removed(self, member: MemberRow) -> bool:
         """Return whether a member has left, but the leader failed before it removed the node from the catalog."""
@@ -413,7 +448,7 @@ class NodeHealth:
         probes.
         """
         node = self._node
-        servers = [one for one, (_, has_witnesses) in self._followers.items() if has_witnesses and self._is_up(one)]
+        servers = [one for one in self._followers if self._is_up(one)]
         plan = self._liveness.plan(alive, [node.node_id, *servers], node.clock())
         if plan.too_many:
             self._doubted.warn("many nodes are unreachable at once: probing each twice", nodes=plan.too_many, of=alive)
@@ -425,20 +460,27 @@ class NodeHealth:
                 await next_slice(ESSENTIAL)
         for round_ in plan.rounds:
             suspect = round_.member.name, round_.member.key_hash
-            self._start_round(round_, partial(self._answered, suspect), partial(self._port_is_open, suspect))
+            self._start_round(round_, partial(self._answered, round_.member), partial(self._port_is_open, suspect))
             await next_slice(ESSENTIAL)
         await self._change_all([(member, partial(self._fail, member)) for member in plan.failed])
 
     def _port_is_open(self, suspect: Node) -> None:
         self._liveness.port_is_open(suspect, self._node.clock())
 
-    def _answered(self, suspect: Node) -> None:
-        if suspect[1] not in self._parting:
-            self._liveness.answered(suspect, self._node.clock())
+    def _answered(self, member: MemberRow) -> None:
+        if member.key_hash not in self._parting and not self._is_outdated(member):
+            self._liveness.answered((member.name, member.key_hash), self._node.clock())
+
+    def _is_outdated(self, member: MemberRow) -> bool:
+        """The recorded release matters too, because a node that stays with an old server is never refused."""
+        return (member.name, member.key_hash) in self._outdated or is_outdated_release(member.version)
 
     async def _fail(self, member: MemberRow) -> None:
         if self._liveness.is_silent(member, self._node.clock()):  # else it came back while others failed
-            log.warn("node failed: it is connected to no server and does not respond to a probe", node=member.name)
+            if self._is_outdated(member):
+                log.warn("node failed: it is connected to no server, and its release is too old", node=member.name)
+            else:
+                log.warn("node failed: it is connected to no server and does not respond to a probe", node=member.name)
             await self._mark(member, "failed")
             self._node.counts["nodes_failed"] += 1
 

@@ -145,8 +145,6 @@ class Enrolment:
                 raise Conflict(self._why_taken(peer, known) or problem)
             if known is None or known.key_hash != peer.key_hash:
                 await self._check_new(peer, None if known is None or known.key_hash == gone else known)
-            elif known.version != about.version:
-                peer.previous_version = known.version
             await self._node.own_write(
                 BindNode(
                     name=peer.name,
@@ -274,7 +272,7 @@ class Enrolment:
         args: AgentKey = {"name": member.name, "key_hash": member.key_hash}
         if within_s < math.inf:
             args["within_s"] = within_s
-        # A server without a reply is down, so it has no connections, or it is too old to know the method.
+        # A server without a reply is down, so it has no connections.
         asking = call_servers(self._others(), IS_AGENT_CONNECTED, args, timeout_s=ASK_S)
         responds, replies = await asyncio.gather(self._probe(member), asking)
         if responds:

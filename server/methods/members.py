@@ -97,15 +97,12 @@ class MemberMethods:
         names = args["names"]
         if len(names) > REPORTED_AGENTS_MAX:
             raise BadRequest(f"more than {REPORTED_AGENTS_MAX} names")
-        keys = args.get("keys")
-        if keys is None:  # from an older server
-            keys = ("",) * len(names)
+        keys = args["keys"]
         if len(keys) != len(names):
             raise BadRequest("each name needs a key")
-        ages_s = [max(0, age_ms) / 1000 for age_ms in args.get("ages_ms", (0,) * len(names))]
-        self._leader.health.reported(
-            peer.node_id, has_agent=args.get("has_agent") is True, has_witnesses="ages_ms" in args
-        )
+        ages_s = [max(0, age_ms) / 1000 for age_ms in args["ages_ms"]]
+        self._leader.health.reported(peer.node_id, has_agent=args["has_agent"] is True)
+        self._leader.health.refused(args.get("refused", ()))
         self._leader.health.heard_ago(zip(zip(names, keys, strict=True), ages_s, strict=True), peer.node_id)
         return ()
 

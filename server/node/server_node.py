@@ -37,6 +37,7 @@ from rostra.server.node.lock_timers import LockTimers
 from rostra.server.node.lockout import CAN_LOCK_OUT, LockoutGuard
 from rostra.server.node.observers import Observers
 from rostra.server.node.policies import when_compiled
+from rostra.server.node.refused_nodes import RefusedNodes
 from rostra.server.node.spans import Spans
 from rostra.server.node.term_marker import TermMarker
 from rostra.server.node.timers import TIMED, TimedOutcome, timers
@@ -177,6 +178,7 @@ class ServerNode:
         self.heavy_clients = HeavyClients()
         self.spans = Spans()
         self.level = ClusterLevel(self, hold)
+        self.refused_nodes = RefusedNodes(clock)
         self.lock_timers = LockTimers(clock)
         #: When this process started after a recovery, until the Raft log has closed all locks for that.
         self.recovered_at: float | None = None

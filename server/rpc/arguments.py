@@ -16,7 +16,7 @@ from rostra.server.state.discovery.coordinate import CoordinateRow
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.conventions.clones import Instance
 from rostra.wire.errors import BadRequest
-from rostra.wire.feature_level import Hold
+from rostra.wire.feature_level import OLDEST_LEVEL, Hold
 from rostra.wire.methods.members import NodeCoordinate
 from rostra.wire.values.coordinate import DIMENSIONS
 
@@ -42,10 +42,8 @@ class Peer(Struct, eq=False):
     join_token: str = ""  # the id of the join token that it presented instead of a node certificate
     about: dict[str, object] = field(default_factory=dict)
     #: The feature level and the version that its hello announces.
-    level: int = 1
+    level: int = OLDEST_LEVEL
     version: str = ""
-    #: The version that the cluster had recorded for this node, if it was another one.
-    previous_version: str = ""
     hold: Hold | None = None
     clients: set[str] = field(default_factory=set)
     #: The newest expiry of a token that a barrier has reported to it, in milliseconds since 1970.

@@ -61,14 +61,14 @@ from rostra.wire.bounds import NODE_NAME_RULE, is_node_name
 from rostra.wire.codec import Unknown
 from rostra.wire.conventions.link_routing import may_have_link_name
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
-from rostra.wire.feature_level import PREVIOUS_VERSION_FIELD, hold_in, level_in, version_in
-from rostra.wire.reads.barrier_record import HELLO_FIELD, RECORD_LEVEL
+from rostra.wire.feature_level import hold_in, level_in, outdated_peer, unsupported, version_in
+from rostra.wire.reads.barrier_record import HELLO_FIELD
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import (
     Served,
-    check_hello,
     hello,
     hello_error,
+    read_hello,
 )
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.frames import PEER_FRAME_BYTES_MAX, RPC_FRAME_BYTES_MAX
@@ -411,7 +411,7 @@ class Endpoint:
         where = peer.address or "local"
         try:
             async with asyncio.timeout(HELLO_S):
-                message = check_hello(await first)
+                message = read_hello(await first)
             await (serve or self._serve)(connection, peer, message)
         except RostraError as e:
             if isinstance(e, NoLeader):
@@ -485,6 +485,7 @@ class Endpoint:
                 "the certificate of this node is of a former cluster CA: without `encrypt` it needs a join token",
                 Reason.PREVIOUS_CA,
             )
+        self._check_level(peer, message, is_own_node=protocol != "knock" and not is_of_a_site)
         if self._check_newcomer is not None and protocol in _OF_NEWCOMERS:
             await self._check_newcomer(connection, peer, message)
         if is_of_a_site:
@@ -505,6 +506,14 @@ class Endpoint:
             if not connection.open:
                 return
         await self._protocols[protocol](connection, peer, message)
+
+    def _check_level(self, peer: Peer, message: dict[str, object], *, is_own_node: bool) -> None:
+        """Raise Denied if an authenticated peer is too old. `is_own_node`: it wants to be a node of this cluster."""
+        if not (outdated := outdated_peer(peer.name, message)):
+            return
+        if is_own_node and (not peer.local or peer.name == self._node.name):
+            self._node.refused_nodes.note(peer.name, peer.key_hash, outdated, self._node.store.index)
+        raise Denied(unsupported(outdated), Reason.LEVEL_TOO_LOW)
 
     def _admit_server(self, connection: FrameConnection, peer: Peer, message: dict[str, object]) -> None:
         """Give the peer the role of a server. Raises Denied unless it is a server of this cluster."""
@@ -596,9 +605,8 @@ class Endpoint:
         connection.on_frame = served.on_frame
         connection.on_lost = lost
         connection.raise_bound(PEER_FRAME_BYTES_MAX if peer.role == "server" else RPC_FRAME_BYTES_MAX)
-        shared = {HELLO_FIELD: self._record_id} if peer.local and self._record_id and peer.level >= RECORD_LEVEL else {}
-        upgrade = {PREVIOUS_VERSION_FIELD: peer.previous_version} if peer.previous_version else {}
-        connection.send(hello("ok", **self._about(), **shared, **upgrade))
+        shared = {HELLO_FIELD: self._record_id} if peer.local and self._record_id else {}
+        connection.send(hello("ok", **self._about(), **shared))
         while not peer.local and len(of_node) > CONNECTIONS_OF_A_NODE_MAX:
             next(iter(of_node)).abort("too many connections of one node")
         return served

@@ -20,7 +20,7 @@ from rostra.server.state.federation.link import SetLink
 from rostra.server.state.key_value.kv import SetKey
 from rostra.server.wiring.server import Server
 from rostra.wire.errors import BadRequest, NoLeader, TooLarge
-from rostra.wire.feature_level import LEVEL
+from rostra.wire.feature_level import LEVEL, OLDEST_LEVEL
 from rostra.wire.rpc import Served, check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.frames import pack
@@ -147,6 +147,21 @@ async def test_feature_levels_may_be_one_apart(mock: MockSite) -> None:
     newer.send(pack((0, "echo", 1, "new field")))
     await eventually(lambda: mock.server.node.tables.links.rows["dc2"].level == LEVEL + 1)
     assert newer.open
+
+
+async def test_site_below_the_oldest_level_is_refused_by_its_hello_or_its_card(mock: MockSite) -> None:
+    link = connections(mock.server)._links["dc2"]
+    _, answer = await mock.greet(level=OLDEST_LEVEL - 1, version="0.6.0", cluster_level=6)
+    assert answer["refusal"] == "level"
+    assert link.problem.startswith("a server of dc2 runs 0.6.0, at feature level 10, but")
+    held = await mock.connect(level=6, feature_level=OLDEST_LEVEL - 1)
+    await mock.is_dropped(held, "at feature level 10, but feature level 11 is the oldest")
+
+    supported, answer = await mock.greet(level=OLDEST_LEVEL, version="0.7.0", cluster_level=6)
+    assert answer["protocol"] == "ok"
+    supported.send(pack((0, "beat", 1, True, pack(mock.card(level=6, feature_level=OLDEST_LEVEL)))))
+    await eventually(lambda: link.fields.get("level") == OLDEST_LEVEL)
+    assert supported.open
 
 
 async def test_misbehaving_client_is_disconnected(mock: MockSite) -> None:

@@ -15,7 +15,7 @@ from rostra.server.state.discovery.health import Checks, ServiceInstances
 from rostra.server.state.key_value.kv import GetKey, KeyNames, ListKeys, SetKey
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, TooLarge
-from rostra.wire.reads.fetch import FETCH_LEVEL, READS_MAX, ROWS_BYTES_MAX, ROWS_MAX, RULES_MAX
+from rostra.wire.reads.fetch import READS_MAX, ROWS_BYTES_MAX, ROWS_MAX, RULES_MAX
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
 from tests.support.waiting import eventually
 
@@ -107,16 +107,6 @@ async def test_each_read_of_a_batch_has_its_own_outcome(world):
     assert [type(error) for error in (denied, unknown, too_long, malformed)] == [Denied, Denied, TooLarge, BadRequest]
     assert "key:read" in denied.message
     assert unknown.message == "ACL not found"
-
-
-async def test_an_older_server_gets_a_barrier_and_a_read(world, monkeypatch):
-    await world.put("a")
-    client = await world.link.connected_by(time.monotonic() + 10)
-    monkeypatch.setattr(client, "level", FETCH_LEVEL - 1)
-    monkeypatch.setattr("rostra.server.rpc.dispatch.check_reads", lambda reads: pytest.fail("a fetch was sent"))
-    entry = await world.get("a")
-    assert entry.keys == ["a"]
-    assert await world.get("a") is entry
 
 
 async def test_a_cancelled_read_leaves_the_queue_and_spares_the_others(world):

@@ -1,7 +1,7 @@
 """RPC methods for membership: joining, leaving, liveness and network coordinates."""
 
 from collections.abc import Mapping, Sequence
-from typing import NotRequired, Required, TypedDict
+from typing import NotRequired, TypedDict
 
 from rostra.wire.conventions.clones import Instance
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, StreamMethod
@@ -52,11 +52,12 @@ MEMBER_REVOKE = Method[RevokeRequest, Revocation | Done]("member.revoke")
 MEMBER_REVOKE_PREVIOUS = Method[RevokeRequest, Revocation]("member.revoke-previous")
 
 
-class ConnectedAgents(TypedDict, total=False):
-    names: Required[Sequence[str]]
+class ConnectedAgents(TypedDict):
+    names: Sequence[str]
     keys: Sequence[str]  # each agent's key hash
     ages_ms: Sequence[int]  # the time since each was last heard from
     has_agent: bool  # the sender's own liveness is that of its agent, not of its server process
+    refused: NotRequired[Sequence[tuple[str, str, str]]]  # name, key hash and description of nodes that are too old
 
 
 #: Tell the leader which agents are connected to a follower.

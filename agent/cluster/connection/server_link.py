@@ -59,13 +59,12 @@ from rostra.wire.caller import Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.conventions.clones import OWN_PART, REMEDY, SHOWN_S, problem_in
 from rostra.wire.conventions.jitter import KEEPALIVE_NODES_MIN, patience_s, respite_s, spread_s
-from rostra.wire.conventions.lock_timing import LEASE_MODE, LEASE_MODE_LEVEL
+from rostra.wire.conventions.lock_timing import LEASE_MODE
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError, Timeout, overloaded
 from rostra.wire.outcome import Outcome
 from rostra.wire.own_server import OwnServer
 from rostra.wire.progress import LARGE_WRITE_GRACE_S, next_chunk
 from rostra.wire.reads.barrier_record import HELLO_FIELD
-from rostra.wire.reads.fetch import FETCH_LEVEL
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import END, HIDES, Lost, RpcClient, check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
@@ -277,8 +276,8 @@ class ServerLink(ServerRequests):
         return self._barriers[mode].join()
 
     async def lease_barrier(self) -> Barrier:
-        client = await self.connected_by(time.monotonic() + HOLD_S)
-        return await self._barrier(LEASE_MODE if client.level >= LEASE_MODE_LEVEL else "default", time.monotonic())
+        await self.connected_by(time.monotonic() + HOLD_S)
+        return await self._barrier(LEASE_MODE, time.monotonic())
 
     def barrier_now(self, mode: Mode, *, only_permissions: bool = False) -> Barrier | None:
         if self._shared is None or self._client is None or self.lag.is_behind:
@@ -429,7 +428,9 @@ class ServerLink(ServerRequests):
                 self.contact.attempt_failed()
             if refused:
                 self.last_error = reason = "; ".join(refused)
-                refusals.err("the servers refuse this node; retrying", key=reason, reason=reason)
+                is_by_level = Reason.LEVEL_TOO_LOW in refused.values()
+                event = "a feature level is not supported" if is_by_level else "the servers refuse this node"
+                refusals.err(f"{event}; retrying", key=reason, reason=reason)
                 for refused_by in self.on_refused:
                     for refusal in refused.values():
                         refused_by(refusal)
@@ -584,7 +585,7 @@ class ServerLink(ServerRequests):
             postponed_s = await self._wait_for_next_ping(client, 0 if address.path else self.contact.fleet(), lost)
 
     async def _ping(self, client: RpcClient, address: ServerAddress) -> Any:
-        """Return the fields of `server/rpc/dispatch.py`. An older server omits the last one or two."""
+        """Return the fields of `server/rpc/dispatch.py`."""
         if not self._is_patient_with(address):
             return await client.call("ping", True, True)
         timer = self._loop.call_later(CURRENT_S, self._suspect, address, "it does not respond")
@@ -715,11 +716,11 @@ class ServerLink(ServerRequests):
             if mode != "stale":
                 self._waiting_since = min(self._waiting_since, time.monotonic())
             try:
-                if reads is not None and client.level >= FETCH_LEVEL:
+                if reads is not None:
                     reply, answers = await by_deadline(client.call("fetch", mode, since, reads), deadline, self.left_s)
                 else:
                     reply = await by_deadline(client.call("barrier", mode, since), deadline, self.left_s)
-                    answers = [None] * len(reads or ())
+                    answers = []
             except Timeout:
                 raise self._late_read_error() from None
             except Lost:

@@ -30,7 +30,8 @@ from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.join_token import JoinToken
 from rostra.runtime.tls.server_proof import is_server_proof
 from rostra.wire.conventions.access_policy import OPEN, AccessPolicy
-from rostra.wire.errors import BadRequest, NoLeader, Timeout
+from rostra.wire.errors import BadRequest, Denied, NoLeader, Timeout
+from rostra.wire.reasons import Reason
 from rostra.wire.rpc import RpcClient, check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.dialing import open_transport, retried_from_routed_address
@@ -148,6 +149,10 @@ async def _ask(server: str, token: JoinToken, identity: NodeIdentity, about: dic
         raise NoLeader(f"{reason}: create a new token") from None
     except (OSError, ssl.SSLError, TimeoutError, ValueError, OverflowError) as e:
         raise NoLeader(_why(e)) from None
+    except Denied as e:
+        if e.reason is Reason.LEVEL_TOO_LOW:  # another server may have been upgraded
+            raise NoLeader(e.message) from None
+        raise
     finally:
         connection.close()
     if not isinstance(answer, dict) or not {"cert_pem", "anchors_pem", "servers", "role"} <= set(answer):

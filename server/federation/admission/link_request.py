@@ -198,9 +198,7 @@ def _read_greeting(payload: bytes, where: str) -> dict[str, object]:
     except (RostraError, TypeError, ValueError) as e:
         problem = printable(str(e))
         reason = e.reason if isinstance(e, RostraError) else Reason.NONE
-    if reason in (Reason.UNKNOWN_PROTOCOL, Reason.OTHER_CLUSTER):
-        problem = "it runs a version of Rostra without links: upgrade all servers of that datacenter"
-    elif reason is Reason.NOT_A_HELLO:
+    if reason is Reason.NOT_A_HELLO:
         problem = _NOT_RPC
     raise Conflict(f"{where}: {problem}", reason if reason is Reason.ADDRESS_NOT_ALLOWED else Reason.NONE)
 

@@ -28,8 +28,8 @@ from rostra.server.state.federation.link import ACCEPTED, PENDING, TERMINATED, W
 from rostra.server.state.federation.link_admission import REMOVED
 from rostra.wire.bounds import is_node_name
 from rostra.wire.errors import BadRequest, NoLeader, RostraError
-from rostra.wire.feature_level import level_in, version_in
-from rostra.wire.rpc import Served, check_hello, hello
+from rostra.wire.feature_level import level_in, outdated_peer, unsupported, version_in
+from rostra.wire.rpc import Served, hello, read_hello
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.frames import RPC_FRAME_BYTES_MAX
 from rostra.wire.values.address import host_port
@@ -149,6 +149,9 @@ class LinkHandshakes:
             )
 
     def _level_problem(self, datacenter: str, message: dict[str, object]) -> str:
+        """Judge the other server's release. Its card shows later whether its cluster is held too low."""
+        if outdated := outdated_peer(f"a server of {datacenter}", message):
+            return unsupported(outdated)
         level = message.get("cluster_level")
         return level_problem(datacenter, level if type(level) is int else 0, self._node.tables.level)
 
@@ -181,13 +184,14 @@ class LinkHandshakes:
             self._refuse(connection, "other-cluster")
         elif row.state not in ACCEPTED:
             self._refuse(connection, {WAITING: "waiting", TERMINATED: "terminated"}.get(row.state, "not-ready"))
+        elif problem := self._level_problem(row.name, message):
+            if link is not None:
+                link.failed(problem)
+            self._refuse(connection, "level")
         elif message["protocol"] == COMPARE_PROTOCOL:
             self._accept_comparison(connection, _identified(peer, row.name, message))
         elif link is None or (link.row.cluster_id, link.row.ca_pems) != (row.cluster_id, row.ca_pems):
             self._refuse(connection, "not-ready")
-        elif problem := self._level_problem(row.name, message):
-            link.failed(problem)
-            self._refuse(connection, "level")
         elif connection.open:
             is_client = message.get("reverse") is True
             peer = _identified(peer, row.name, message)
@@ -227,7 +231,7 @@ class LinkHandshakes:
         if any(row.cluster_id == cluster_id for row in links.rows.values() if row.state != PENDING):
             refusal = "not-ready"
         elif ending == WITHDRAWN:
-            refusal = WITHDRAWN  # a site below feature level 6 keeps dialling, so a new introduction reconnects it
+            refusal = WITHDRAWN
         else:
             row = links.get(datacenter)
             refusal = "unknown" if row is None or row.state == PENDING or row.is_peer else "duplicate"
@@ -248,7 +252,7 @@ def _ending_in(refusal: object, answer: dict[str, object]) -> str:
 
 def _hello_in(payload: bytes, address: str) -> dict[str, object]:
     try:
-        return check_hello(payload)
+        return read_hello(payload)
     except RostraError as e:
         raise Refused(f"the server at {address} did not accept the hello: {str(e)[:200]!r}") from None
 

@@ -13,7 +13,7 @@ from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.federation.link.channel import VIOLATIONS, Channel, Verb
 from rostra.server.federation.link.link_client import OPEN_MAX
-from rostra.server.federation.link.site_card import card_of_peer, level_problem, link_fields
+from rostra.server.federation.link.site_card import card_of_peer, card_problem, link_fields
 from rostra.server.node.server_node import ServerNode
 from rostra.server.node.state_age import StateAge
 from rostra.server.raft.configuration import MEMBERS_MAX
@@ -233,7 +233,7 @@ class LiveLink:
         return any(one.client is not None and one.is_current for one in self.channels)
 
     def check_card(self, packed: bytes) -> None:
-        if problem := level_problem(self.name, self._decode(packed)[1]["level"], self._node.tables.level):
+        if problem := card_problem(self.name, self._decode(packed)[0], self._node.tables.level):
             raise Conflict(problem)
 
     def serve(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:

@@ -12,7 +12,7 @@ from rostra.server.state.federation.link import LinkServer
 from rostra.server.state.federation.link_identity import LINEAGE_MAX
 from rostra.wire.bounds import DATACENTER_CHARS_MAX, is_node_name
 from rostra.wire.errors import BadRequest
-from rostra.wire.feature_level import LEVEL, VERSION_CHARS_MAX
+from rostra.wire.feature_level import LEVEL, OLDEST_LEVEL, VERSION_CHARS_MAX, unsupported
 from rostra.wire.values.address import is_address
 
 #: The limit of an encoded card, including the keys that other parts add to it.
@@ -37,7 +37,7 @@ class SiteCard(TypedDict):
     cluster_id: str
     datacenter: str
     level: int  # the cluster's `link_level`
-    feature_level: NotRequired[int]  # absent below feature level 7
+    feature_level: NotRequired[int]  # a card without it is outdated
     ca_pems: tuple[str, ...]  # the link CA and its predecessors, newest first
     servers: tuple[LinkServer, ...]
     gateways: tuple[tuple[str, int], ...]  # the WAN addresses of its mesh gateways
@@ -91,16 +91,26 @@ def link_level(feature_level: int) -> int:
     return _LINKS_CHANGED_LEVEL if _LINKS_CHANGED_LEVEL < feature_level <= LEVEL else feature_level
 
 
+def card_problem(datacenter: str, card: Any, our_level: int) -> str:
+    """Return why this site cannot be linked with that of a valid card, or "" if it can.
+
+    A card's `level` is the same for several feature levels, so only `feature_level` shows that a site is too old.
+    """
+    level = card.get("feature_level", card["level"])
+    if level < OLDEST_LEVEL:
+        releases = " and ".join(sorted({server[3] for server in card["servers"] if server[3]})[:3])
+        return unsupported(f"{datacenter} runs {releases or 'an unknown release'}, at feature level {level}")
+    return level_problem(datacenter, max(level, card["level"]), our_level)
+
+
 def level_problem(datacenter: str, its_level: int, our_level: int) -> str:
-    """Return why clusters at these feature levels cannot be linked, or "" if they can.
+    """Return why a site that announces `its_level` is too new for this one, or "" if it is not.
 
     The levels are those of the clusters, which stay the same throughout a rolling upgrade.
     """
-    if min(abs(its_level - our_level), abs(link_level(its_level) - link_level(our_level))) <= LEVELS_APART_MAX:
+    if its_level <= max(LEVEL, our_level + LEVELS_APART_MAX):
         return ""
-    older = "this datacenter" if its_level > our_level else datacenter
-    if its_level > our_level and its_level <= LEVEL + LEVELS_APART_MAX:
-        older = "the remaining servers of this datacenter"
+    older = "the remaining servers of this datacenter" if its_level <= LEVEL + LEVELS_APART_MAX else "this datacenter"
     return (
         f"{datacenter} is at feature level {its_level} and this datacenter at {our_level}, but linked datacenters may"
         f" be only {LEVELS_APART_MAX} apart: upgrade {older}"

@@ -16,14 +16,13 @@ from rostra.wire.transport.frames import unpack
 REWORDED = Denied("no such token", Reason.UNKNOWN_TOKEN)
 
 
-@pytest.mark.parametrize(("level", "extra"), [(5, ()), (6, ("unknown_token",))])
-def test_reason_is_sent_only_to_a_peer_that_accepts_it(level: int, extra: tuple[str, ...]) -> None:
+def test_reason_is_sent_with_an_error() -> None:
     sent: list[bytes] = []
     connection: Any = SimpleNamespace(send=sent.append)
-    served = Served(connection, lambda *_: None, SimpleNamespace(level=level))
+    served = Served(connection, lambda *_: None, SimpleNamespace())
     served.fail(1, REWORDED)
     served.open_stream(1).fail(REWORDED)
-    assert list(map(unpack, sent)) == [(1, "err", "denied", "no such token", *extra)] * 2
+    assert list(map(unpack, sent)) == [(1, "err", "denied", "no such token", "unknown_token")] * 2
 
 
 def test_refused_hello_has_a_reason_beside_the_pair_that_older_nodes_read() -> None:
