@@ -129,7 +129,7 @@ def primary_problems(site: SiteStatus, config: Config) -> Found:
     elif configured not in ("", site.datacenter) and not site.primary and site.replication is None:
         yield (
             f"`primary_datacenter` is {configured}, but the cluster follows no primary",
-            "to keep this cluster's data, remove the setting; to follow, upgrade and restart all servers with it, and"
+            "to keep this cluster's data, remove the setting; to follow, restart all servers with it, and"
             f" run `rostra link follow {shell_words(configured)}`",
         )
     primary = site.primary or configured

@@ -82,6 +82,7 @@ def build(wheels: Path, directory: Path) -> Path:
             "conffiles": "/etc/needrestart/conf.d/rostra.conf\n/etc/rostra.d/site.hcl\n",
         }
         scripts = {name: (HERE / name).read_text() for name in ("postinst", "prerm", "postrm")}
+        scripts["preinst"] = _preinst(site)
         _write(root / "DEBIAN", control | scripts)
         for program in (root / "usr/lib/rostra/bin/rostra", *(root / "DEBIAN" / name for name in scripts)):
             program.chmod(0o755)
@@ -177,6 +178,19 @@ def _around(site: Path, version: str) -> dict[str, str]:
         "usr/share/man/man1/rostra.1.gz": _filled("rostra.1.j2", about),
         "usr/share/zsh/vendor-completions/_rostra": _rostra(site, "completion", "zsh"),
     }
+
+
+def _preinst(site: Path) -> str:
+    """Return the script that runs before the package is unpacked, with the source of the check that it needs."""
+    files = (site / "rostra/wire/feature_level.py", site / "rostra/cli/commands/shared/upgrade_obstacles.py")
+    rule = runpy.run_path(str(files[0]))
+    about = {
+        "oldest_level": rule["OLDEST_LEVEL"],
+        "oldest_release": rule["OLDEST_RELEASE"],
+        "remedy": rule["UPGRADE_REMEDY"],
+        "modules": [re.sub(r"(?m)^from (__future__|rostra)\b.*\n", "", file.read_text()) for file in files],
+    }
+    return _filled("preinst.j2", about)
 
 
 def _filled(template: str, about: Mapping[str, object]) -> str:

@@ -82,6 +82,7 @@ ALLOWED = {
         "wire.values.shell",
         "wire.values.text",
         "wire.errors",
+        "wire.feature_level",
         "runtime.migration.front",
         "runtime.migration.front_obstacles",
         "wire.reasons",

@@ -87,5 +87,5 @@ def test_a_package_has_units_manual_completion_and_a_configuration_that_stays(pa
         assert ("\nMemoryDenyWriteExecute=yes\n" in text) == (unit != "rostra.service"), unit
     kept = (tmp_path / "DEBIAN/conffiles").read_text().split()
     assert kept == ["/etc/needrestart/conf.d/rostra.conf", "/etc/rostra.d/site.hcl"]
-    for script in ("postinst", "prerm", "postrm"):
+    for script in ("preinst", "postinst", "prerm", "postrm"):
         subprocess.run(["sh", "-n", tmp_path / "DEBIAN" / script], check=True)

@@ -1,39 +1,31 @@
 """Says what the defaults of this release will change on a host that an earlier one has run, before its restart.
 
 `rostra validate` and `rostra doctor` both print it. Any host reports its own changes, and a server also the cluster's.
-Afterwards, `doctor` keeps naming the stored protections that a write would now be refused for.
 """
 
 from __future__ import annotations
 
 import json
-import os
-import re
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rostra.cli.api import ApiError, Client, path
-from rostra.cli.commands.shared.local_agent import load_tokens
+from rostra.cli.commands.shared.running_agent import own_agent
+from rostra.cli.commands.shared.stored_protections import ineffective_entries, readable_entries, some, weakened_policies
 from rostra.cli.errors import Failed
-from rostra.runtime.clients.client_settings import choose_token
 from rostra.runtime.parsing.inputs import InputError, read_text
 
 if TYPE_CHECKING:
     from rostra.agent.config import Config
 
-#: The release that changed the defaults.
-SINCE = (0, 8)
 GUARD_OFF_LEVEL = 12
-ANSWER_S = 2.0
+#: Release 0.7.0 drains proxies by default only on a host that has this file.
+DRAIN_MARKER = "drain-default.30s"
 UNIT = "/etc/systemd/system/rostra.service"
 _UNIT_CHARS_MAX = 1 << 16
-#: The limit on the changes of one kind that are listed.
-LISTED_MAX = 10
-POLICIES_MAX = 500
 _DEFAULT_GUARD = {"Percent": 50, "AtLeast": 3, "Window": "10s"}
 _Subjects = dict[str, Callable[[Client, "Config"], Iterator[str]]]
 _GATEWAYS = ("api-gateway", "ingress-gateway")
@@ -48,17 +40,17 @@ def upcoming_changes(config: Config, token: str = "") -> list[str]:
 
     if config.dev or not config.data_dir:
         return []
-    client, is_earlier = _own_agent(config, token)
+    client, is_earlier = own_agent(config, token)
     if not is_earlier and not is_from_earlier_release(config.data_dir):
         return list(_still_to_come(client, config)) if client else []
-    changes = [*_of_settings(config), *_some(_of_stored_scripts(config))]
+    changes = [*_of_settings(config), *some(_of_stored_scripts(config))]
     if client is None:
         return [*changes, "the agent does not run, so its proxies and the cluster's data were not examined"]
     unread = []
     for subject, examine in _subjects(config).items():
         client.was_filtered = False
         try:
-            changes += _some(examine(client, config))
+            changes += some(examine(client, config))
         except Failed as error:
             if not isinstance(error, ApiError) or error.code not in (401, 404):  # no ACLs, or no such feature
                 unread.append(subject)
@@ -70,17 +62,6 @@ def upcoming_changes(config: Config, token: str = "") -> list[str]:
             " management token in CONSUL_HTTP_TOKEN"
         )
     return changes
-
-
-def stored_without_effect(config: Config, token: str = "") -> list[str]:
-    """On an upgraded server, name the readable entries and policies that have a protection which cannot work."""
-    client, is_earlier = _own_agent(config, token) if config.server and not config.dev else (None, False)
-    found = []
-    if client and not is_earlier:
-        for examine in (_of_ineffective_entries, _of_policies):
-            with suppress(Failed):
-                found += _some(examine(client, config))
-    return found
 
 
 def _still_to_come(client: Client, config: Config) -> Iterator[str]:
@@ -100,49 +81,19 @@ def _still_to_come(client: Client, config: Config) -> Iterator[str]:
             yield from _of_access(client, in_force)
 
 
-def _own_agent(config: Config, token: str) -> tuple[Client | None, bool]:
-    """Return a client for this host's agent, and whether that runs an earlier release. It uses the private socket."""
-    from rostra.agent.cluster.membership.node_settings import api_socket
-
-    socket = api_socket(config.data_dir)
-    if not os.access(socket, os.W_OK):
-        return None, False
-    client = Client(f"unix://{socket}")
-    client.timeout_s = ANSWER_S
-    client.notes_filtering = False
-    try:
-        version = str(client.get(path("agent", "version")).get("Rostra", ""))
-    except Failed:
-        return None, False
-    is_earlier = tuple(map(int, re.findall(r"\d+", version)[:2])) < SINCE
-    return client.with_token(token or _token_of_environment() or load_tokens(config).agent), is_earlier
-
-
-def _token_of_environment() -> str:
-    try:
-        return choose_token(os.environ, "", "").secret
-    except InputError:
-        return ""  # what the agent's token cannot read is then reported
-
-
 def _subjects(config: Config) -> _Subjects:
     of_host: _Subjects = {"the servers' ACL settings": _of_access, "this host's proxies": _of_proxies}
     of_cluster = {
         "the health guard": _of_guard,
-        "configuration entries": _of_ineffective_entries,
+        "configuration entries": ineffective_entries,
         "the entries' owners": _of_owners,
         "timeouts and failover": _of_traffic,
         "intentions for requests": _of_permissions,
-        "ACL policies": _of_policies,
+        "ACL policies": weakened_policies,
         "auth methods": _of_auth_methods,
         "prepared queries": _of_queries,
     }
     return {**of_host, **of_cluster} if config.server else of_host
-
-
-def _some(changes: Iterable[str]) -> list[str]:
-    listed = list(islice(changes, LISTED_MAX + 1))
-    return listed if len(listed) <= LISTED_MAX else [*listed[:LISTED_MAX], "there are more findings of that kind"]
 
 
 # -- this host ---------------------------------------------------------------------------------------------------------
@@ -159,6 +110,8 @@ def _of_settings(config: Config) -> Iterator[str]:
             "a new node that enrolls with `encrypt` will need a certificate of this server's CA. To keep the secret"
             " sufficient, set verify_incoming_rpc = false"
         )
+    if not Path(config.data_dir, DRAIN_MARKER).exists() and "proxy.drain_timeout" not in dict(config.origins):
+        yield 'a deregistered proxy will drain for 30s. To keep stopping it at once, set proxy.drain_timeout = "0s"'
     if config.disable_flap_damping is None:
         yield "flap damping will be off. To keep it, set disable_flap_damping = false"
     if not config.dns_allow_stale or 0 < config.dns_max_stale_s < Config().dns_max_stale_s:
@@ -235,6 +188,11 @@ def _of_proxies(client: Client, config: Config) -> Iterator[str]:
         for problem in proxy["Problems"]:
             if "EnvoyExtensions[" in problem or problem.startswith("the deny of calls to"):
                 yield f"{proxy['ID']} may refuse the calls that now pass unchecked. Correct this first: {problem}"
+        if any("started by a release before 0.7.0" in note for note in proxy.get("Notes", ())):
+            yield (
+                f"the Envoy of {proxy['ID']} will have its listeners replaced, and their connections drained: first"
+                " reload rostra-proxies"
+            )
     checks = client.get(path("agent", "checks")).values()
     failing = {one["ServiceID"] for one in checks if one["Status"] == "critical"}
     for proxy in (one for one in services if one.get("Kind") == "connect-proxy" and one["ID"] not in failing):
@@ -253,18 +211,9 @@ def _of_guard(client: Client, config: Config) -> Iterator[str]:
         )
 
 
-def _of_ineffective_entries(client: Client, config: Config) -> Iterator[str]:
-    from rostra.mesh.entries import decode, title
-    from rostra.mesh.ineffective import ineffective
-
-    for entry, errors in map(decode, _entries(client)):
-        for one in ineffective(entry) if not errors else ():
-            yield f"{title(entry)} has a protection without effect, which a write can no longer add: {one.reason}"
-
-
 def _of_owners(client: Client, config: Config) -> Iterator[str]:
     owners = set()
-    for shown in _entries(client):
+    for shown in readable_entries(client):
         owner = (shown.get("Meta") or {}).get("rostra-owner", "")
         if owner and owner not in owners:
             owners.add(owner)
@@ -274,7 +223,7 @@ def _of_owners(client: Client, config: Config) -> Iterator[str]:
 
 
 def _of_traffic(client: Client, config: Config) -> Iterator[str]:
-    entries = list(_entries(client))
+    entries = list(readable_entries(client))
     protocols = {one.get("Protocol") or (one.get("Config") or {}).get("protocol") for one in entries}
     if protocols & {"http", "http2", "grpc"}:
         yield (
@@ -297,34 +246,9 @@ def _of_permissions(client: Client, config: Config) -> Iterator[str]:
     return (one.message for one in stricter_results(entries, default_allows(client), federated_origins(client)))
 
 
-def _entries(client: Client) -> Iterator[dict[str, Any]]:
-    from rostra.mesh.entries import KINDS
-
-    for kind in (name for name in KINDS if name != "inline-certificate"):  # it is secret
-        yield from client.get(path("config", kind)) or ()
-
-
 def _lacks_record_of_denies(shown: dict[str, Any]) -> bool:
     is_restricted = shown.get("JWT") or any(one.get("Action") != "allow" for one in shown.get("Sources") or ())
     return bool(is_restricted) and "rostra-denies" not in shown["Meta"]
-
-
-def _of_policies(client: Client, config: Config) -> Iterator[str]:
-    from rostra.acl.lost_restrictions import lost_restrictions
-    from rostra.acl.rules import BadRule, read_rules
-    from rostra.runtime.parsing.hcl import SyntaxProblem, parse_entries
-
-    policies = client.get(path("acl", "policies"))
-    for listed in policies[:POLICIES_MAX]:
-        text = client.get(path("acl", "policy", listed["ID"]))["Rules"]
-        try:
-            lost = lost_restrictions(read_rules(parse_entries(text, "rules").entries))
-        except (BadRule, SyntaxProblem):
-            continue
-        if lost:
-            yield f"the policy {listed['Name']} must be corrected with its next change, because {lost[0].text}"
-    if len(policies) > POLICIES_MAX:
-        yield f"only {POLICIES_MAX} policies were examined: run `rostra acl policy lint` on the files of the others"
 
 
 def _of_auth_methods(client: Client, config: Config) -> Iterator[str]:

@@ -19,8 +19,8 @@ from rostra.cli.api import ApiError, Client, client_for, parse_address, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.service_mesh.proxy import proxies_of
 from rostra.cli.commands.shared.local_agent import CONFIG_DIR, is_address_of, load_tokens
-from rostra.cli.commands.shared.serving import refusals_in
-from rostra.cli.commands.shared.upgrade_preview import stored_without_effect, upcoming_changes
+from rostra.cli.commands.shared.stored_protections import stored_without_effect
+from rostra.cli.commands.shared.upgrade_preview import upcoming_changes
 from rostra.cli.commands.troubleshooting.virtual_ips import address_collisions
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
@@ -286,8 +286,6 @@ def _with_conditions(api: AgentStatus, client: Client) -> AgentStatus:
     try:
         found = client.get(path("agent", "conditions"))["Conditions"]
     except Failed as e:
-        if isinstance(e, ApiError) and e.code == 404:
-            return api  # an older agent
         return api._replace(conditions_skipped=f"the conditions could not be read: {e}")
     sick = tuple((one["Problem"], one["Remedy"]) for one in found if names_sick_server(one["Part"]))
     api = api._replace(sick_servers=sick)
@@ -300,8 +298,6 @@ def _with_refusals(api: AgentStatus, client: Client) -> AgentStatus:
     try:
         found = client.get(path("internal", "registration-problems"))
     except Failed as e:
-        if isinstance(e, ApiError) and e.code == 404:
-            return api  # an older agent
         return api._replace(refusals_skipped=f"the refused registrations could not be read: {e}")
     return api._replace(
         refusals=tuple((one["Problem"], one["Remedy"]) for one in found["Problems"]),
@@ -315,8 +311,6 @@ def _with_offline_status(api: AgentStatus, client: Client) -> AgentStatus:
     try:
         found = client.get(path("agent", "offline"))
     except Failed as e:
-        if isinstance(e, ApiError) and e.code == 404:
-            return api  # an older agent
         return api._replace(offline_skipped=f"the agent's report could not be read: {e}")
 
     def part(name: str) -> OfflinePart:
@@ -332,8 +326,6 @@ def _with_refused_traffic(api: AgentStatus, client: Client) -> AgentStatus:
     try:
         found = client.get(path("internal", "refused-traffic"))
     except Failed as e:
-        if isinstance(e, ApiError) and e.code in (404, 501):  # an older agent or server
-            return _with_refusing_sidecars(api, client)
         return api._replace(traffic_skipped=f"the list of refused traffic could not be read: {e}")
     traffic = []
     for is_refusal, total in ((True, found["Refusals"]), (False, found["Warnings"])):
@@ -347,15 +339,6 @@ def _with_refused_traffic(api: AgentStatus, client: Client) -> AgentStatus:
     return api._replace(traffic=tuple(traffic))
 
 
-def _with_refusing_sidecars(api: AgentStatus, client: Client) -> AgentStatus:
-    """Add the sidecars of the whole datacenter that refuse all calls, as far as the client's token may read them."""
-    checks = None
-    with suppress(Failed):
-        checks = client.get(path("health", "state", "critical"), {"filter": 'CheckID matches "^_refusing:"'})
-    note = "the running release reports only sidecars that refuse all calls", "upgrade all servers", False
-    return api._replace(traffic=(*((line, "", True) for line in refusals_in(checks or ())), note))
-
-
 def _with_site(api: AgentStatus, *clients: Client) -> AgentStatus:
     """Add this datacenter's links and migration to `api`, from the first of the clients whose token may read them."""
     api = _with_migration(api, clients)
@@ -364,8 +347,6 @@ def _with_site(api: AgentStatus, *clients: Client) -> AgentStatus:
         try:
             return api._replace(site=_site_status(client))
         except Failed as e:
-            if isinstance(e, ApiError) and e.code == 404:
-                return api  # an older agent or server
             skipped = f"the links could not be read: {e}"
     with suppress(Failed):  # this list needs no token
         if api.leader and len(clients[0].get(path("catalog", "datacenters"))) == 1:
@@ -414,18 +395,15 @@ def _site_status(client: Client) -> SiteStatus:
         found["BlockedTokens"],
         found["LocalDenies"],
         tuple((site, *counts) for site, counts in found["Gateways"].items()),
-        tuple((one["Name"], _replication(one)) for one in found.get("FollowerReplication", ())),
-        outdated_nodes=tuple(found.get("OutdatedNodes", ())),
+        tuple((one["Name"], _replication(one)) for one in found["FollowerReplication"]),
     )
 
 
 def _replication(shown: Mapping[str, Any]) -> Replication:
     from rostra.agent.doctor.facts import Replication
-    from rostra.agent.views.replication import RUNNING, STOPPED
 
-    state = shown.get("State", RUNNING if shown["Running"] else STOPPED)  # an older agent reports no state
     return Replication(
-        state, shown["LagSeconds"] or 0.0, shown["Problem"], shown["SourceDatacenter"], "Independent" in shown
+        shown["State"], shown["LagSeconds"] or 0.0, shown["Problem"], shown["SourceDatacenter"], "Independent" in shown
     )
 
 

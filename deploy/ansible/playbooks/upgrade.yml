@@ -30,6 +30,12 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
+    - name: Require supported nodes and linked sites
+      ansible.builtin.include_role:
+        name: rostra.rostra.rostra
+        tasks_from: oldest_level.yml
+      when: inventory_hostname == rostra_site_runner
+
     - name: List the servers
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
@@ -87,17 +93,6 @@
       ansible.builtin.include_role:
         name: rostra.rostra.rostra
         tasks_from: exchange.yml
-
-- name: Report what is left to do
-  hosts: rostra_servers:rostra_agents
-  become: true
-  gather_facts: false
-  ignore_errors: true # a host that needed no upgrade may have no running agent
-  tasks:
-    - name: Find the proxies that need a restart
-      ansible.builtin.include_role:
-        name: rostra.rostra.rostra
-        tasks_from: earlier_proxies.yml
 
 - name: Summarize the run
   hosts: rostra_servers:rostra_agents

@@ -67,8 +67,6 @@
 
     - name: Write the configuration and units
       ansible.builtin.import_tasks: configure.yml
-      vars:
-        rostra_is_upgrade: true
 
     - name: Restart behind the health gates
       ansible.builtin.include_tasks: restart_units.yml
@@ -109,18 +107,13 @@
           {{ inventory_hostname }} stays on {{ rostra_model.version }}, and the upgrade has stopped:
           {{ ansible_failed_result.msg | default('') }}. It cannot be rolled back: this last server raised the cluster's feature level
           beyond what {{ rostra_proven.stat.lnk_target }} supports. Fix the problem, and run the play again
-      when: rostra_model.is_server and rostra_level | int > rostra_before.level | default(2, true) # 0.1.0 tells none, and has 2
+      when: rostra_model.is_server and rostra_level | int > rostra_before.level
 
     - name: Stop the units # an agent that starts before its server would start its own server process
       ansible.builtin.systemd_service:
         name: "{{ item }}"
         state: stopped
       loop: "{{ rostra_model.units | reverse }}"
-
-    - name: Remove the offline state # the previous version may not keep it current
-      ansible.builtin.file:
-        path: "{{ rostra_model.data_dir }}/offline"
-        state: absent
 
     - name: Activate the previous version
       ansible.builtin.include_tasks: use.yml
@@ -155,6 +148,4 @@
   ansible.builtin.command:
     argv: [rostra, connect, redirect-traffic, -restore]
     removes: /etc/systemd/system/rostra-redirect-*.service
-  register: rostra_restored
-  failed_when: rostra_restored.rc != 0 and '-restore' not in rostra_restored.stderr # earlier releases lack the flag
   when: not ansible_check_mode and rostra_is_due
