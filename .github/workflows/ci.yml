@@ -31,7 +31,6 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          fetch-depth: 0 # tests build earlier releases from their commits
       - run: git config --global --add safe.directory "$PWD"
       - uses: mamba-org/setup-micromamba@v2
         if: contains(fromJSON('["check", "demo test skipped", "slow"]'), matrix.stages)

@@ -111,11 +111,10 @@ class Scenario:
         for reports in self.denied:
             eventually(f"{reports.source} is named", partial(is_named, reports), 6, 0.3)
             flow(server, f"source={reports.source}", Destination="api", Failed=0, Blocked=True)
-            if self.selection.versions != "old_destination":  # whose Envoy also counts a refused connection as allowed
-                rows = server.api.get(f"/v1/connect/flows?source={reports.source}&by=decision").json()["Flows"]
-                assert [row["Decision"] for row in rows] == ["denied"]
+            rows = server.api.get(f"/v1/connect/flows?source={reports.source}&by=decision").json()["Flows"]
+            assert [row["Decision"] for row in rows] == ["denied"]
             assert f"source={reports.source} destination=api" in self.mesh.back.process.log
-        if self.mesh.far and self.selection.sites == "linked" and self.selection.versions == "current":
+        if self.mesh.far and self.selection.sites == "linked":
             for service in SERVICES:
                 flow(self.mesh.far, "source=reports", Destination=f"peer:dc1/{service}", Failed=0, Blocked=True)
         assert "(unknown)" not in server.said("mesh", "edges")
@@ -162,7 +161,7 @@ class Scenario:
     def canary_at_the_calling_datacenter(self) -> None:
         """A caller that only the other datacenter denies does not count against a split of its own datacenter."""
         far = self.mesh.far
-        if not far or not {"linked", "explicit"} <= {*self.selection} or self.selection.versions == "old_caller":
+        if not far or not {"linked", "explicit"} <= {*self.selection}:
             return
         subsets = self.mesh.server.api.get("/v1/config/service-resolver/api").json()["Subsets"]
         splitter = entry("service-splitter", "api", Splits=[{"ServiceSubset": name, "Weight": 50} for name in subsets])
@@ -210,13 +209,11 @@ class Scenario:
         closed = [self._open(reports) for reports in self.denied]
         kept = [self._open(web) for web in self.allowed]
         self.mesh.intend("db", web=ALLOW)
-        # An earlier release's gateway drains all connections of the service, and closes them after a minute.
-        is_drained = self.mesh.has_terminating_gateway and self.selection.versions == "old_destination"
         for connection in closed:
-            connection.settimeout(120 if is_drained else 30)
+            connection.settimeout(30)
             with suppress(ConnectionError):
                 assert connection.recv(1) == b""
-        for connection in map(self._open, self.allowed) if is_drained else kept:
+        for connection in kept:
             connection.sendall(b"?")
             assert connection.recv(1) == b"?"
 
