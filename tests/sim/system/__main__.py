@@ -12,7 +12,8 @@ import sys
 from dataclasses import replace
 
 if os.environ.get("PYTHONHASHSEED") != "0":  # the order of a set of strings depends on it
-    os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    _HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}  # they save up to a tenth of the time
+    os.execve(sys.executable, sys.orig_argv, _HUGE_PAGES | os.environ | {"PYTHONHASHSEED": "0"})
 
 import tests.sim.system.kernel.install  # noqa: F401 - it must precede every import of the product
 

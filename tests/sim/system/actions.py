@@ -63,7 +63,7 @@ class Actions:
         world = self._world
         sleep(rng.uniform(0, 3))
         client = Client(rng.choice([other for other in world.hosts if other is not host]))
-        if rng.random() < 0.4:
+        if rng.random() < 0.6:
             world.note(f"the operator transfers the leadership of {client.host.site}")
             client.put("/v1/operator/raft/transfer-leader", timeout_s=3)
         for hold in [hold for hold in world.holds.values() if hold.host is host]:

@@ -36,7 +36,7 @@ class Fault:
 
     @property
     def unit(self) -> Unit:
-        is_agent = self.world.plan.is_about_locks and self.rng.random() < 0.6
+        is_agent = self.world.plan.is_about_locks and self.rng.random() < 0.7
         return self.host.agent if is_agent else self.rng.choice(self.host.units)
 
     def announce(self, text: str) -> None:
@@ -213,7 +213,7 @@ def fail_starts(event: Fault) -> None:
     """Restart or kill a unit that cannot start for a time, because its package or its configuration is broken."""
     unit = event.unit
     file = event.host.config_dir / f"broken-{event.number}.json"
-    breaks_file = event.rng.random() < 0.5
+    breaks_file = event.rng.random() < 0.3  # a broken package is worse: it leaves the stored sockets open
     fail = partial(sys.exit, 1)
     verb = _restart(event, unit, may_kill=True)
     with event.lasting(f"{unit} is {verb} with a broken {'configuration' if breaks_file else 'package'}"):

@@ -216,10 +216,11 @@ class Run:
             self._actions.act(event.number, focus, rng)
         else:
             leader = world.leaders.get(focus.site)
-            host = rng.choice((*[focus] * 5, *[world.server_of(focus)] * 3, leader, None))
+            focus_weight = 20 if world.plan.is_about_locks else 5
+            host = rng.choice((*[focus] * focus_weight, *[world.server_of(focus)] * 3, leader, None))
             host = host or rng.choice(world.hosts)
             self._start_writes(host, rng)
-            if self._has_impatient_operator and rng.random() < 0.6:
+            if self._has_impatient_operator and rng.random() < 0.8:
                 world.operator.start_thread(partial(self._actions.take_locks_from, host, random.Random(rng.random())))
             world.count("fault", event.kind)
             FAULTS[event.kind](Fault(world, event.number, host, rng))
@@ -241,7 +242,8 @@ class Run:
         if incident not in self._focuses:
             rng = world.rng("focus", incident)
             holder = rng.choice(list(world.holds.values())).host
-            focus = rng.choice((holder, holder, holder, world.leaders.get(PRIMARY), None))
+            holder_weight = 8 if world.plan.is_about_locks else 3
+            focus = rng.choice((*[holder] * holder_weight, world.leaders.get(PRIMARY), None))
             self._focuses[incident] = focus or rng.choice(world.hosts)
         return self._focuses[incident]
 
