@@ -44,7 +44,7 @@ class Lease:
         self._started_at = contact.now() - contact.without_leader_s()
         self._kept_until = -math.inf
         self._is_due = asyncio.Event()
-        self._task = tasks.start("lease", self._renew())
+        self._task = tasks.start("lease", self._renew_at_pings())
 
     @property
     def is_kept(self) -> bool:
@@ -64,20 +64,24 @@ class Lease:
             self._is_due.set()
         self._kept_until = self._contact.now() + KEPT_S
         if self._task.done() and not self.tasks.stopped:
-            self._task = self.tasks.start("lease", self._renew())
+            self._task = self.tasks.start("lease", self._renew_at_pings())
 
-    async def _renew(self) -> None:
+    async def renew(self) -> None:
+        """Send a barrier, and renew the lease if it is answered."""
+        sent_at = self._contact.now()
+        with suppress(RostraError):
+            await self.results.lease_barrier()
+            self._started_at = max(self._started_at, sent_at)
+            self.was_granted = self.was_renewed = True
+            self.on_renewed()
+
+    async def _renew_at_pings(self) -> None:
         self._contact.on_ping.append(self._is_due.set)
         try:
             while self.is_kept or not self.was_granted:
                 await wait_at_most(UNPINGED_S if self.is_kept else None, self._is_due.wait())
                 self._is_due.clear()
-                sent_at = self._contact.now()
-                with suppress(RostraError):
-                    await self.results.lease_barrier()
-                    self._started_at = max(self._started_at, sent_at)
-                    self.was_granted = self.was_renewed = True
-                    self.on_renewed()
+                await self.renew()
         finally:
             self._contact.on_ping.remove(self._is_due.set)
 

@@ -6,8 +6,9 @@ names show no sessions. So the agent also remembers the keys that its own client
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from itertools import islice
 from operator import itemgetter
 from typing import Any
@@ -42,6 +43,8 @@ class KnownLocks:
         #: Grows with each lock operation.
         self.version = 0
         self.on_acquisition: Callable[[], None] = lambda: None
+        #: To be awaited with the `?dc` of a successful acquisition, before its client learns of the success.
+        self.refresh_lease: Callable[[str], Awaitable[None]] = lambda datacenter: asyncio.sleep(0)
 
     @property
     def has_acquisitions(self) -> bool:

@@ -24,11 +24,20 @@ from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.agent.cluster.contact import CURRENT_S, FIRST_CONTACT_S, Contact, Phase
 from rostra.agent.cluster.lease import Lease, WatchLease
 from rostra.agent.http.routing import Request, Response, Route
-from rostra.runtime.concurrency.tasks import Tasks
+from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.process import stored_sockets, systemd
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.key_value.kv import GetKey, ListKeys
-from rostra.wire.conventions.lock_timing import CLOSED_S, LEASE_S, OVERRUN_S, SILENCE_S, WIND_DOWN_S
+from rostra.wire.conventions.lock_timing import (
+    CLOSED_S,
+    LEASE_S,
+    OVERRUN_S,
+    RESTART_S,
+    RESTART_UNIT_S,
+    RETRIES_S,
+    SILENCE_S,
+    WIND_DOWN_S,
+)
 from rostra.wire.errors import NoLeader
 
 #: The interval at which waiting requests are checked. It also paces a client that retries without a pause.
@@ -43,6 +52,8 @@ _WATCHES_PER_STEP = 16
 HOLDER_S = 660.0
 #: The watchdog's timeout while the leases are fresh.
 WATCHDOG_S = SILENCE_S - 1
+#: By this time after it has begun to serve, a new agent has seen the holders that were waiting for it.
+BACKLOG_S = 1.0
 #: A watch with more rows is not read again to prove that it has caught up. Only its own holders' keys are.
 COMPARED_ROWS_MAX = 1024
 
@@ -112,7 +123,13 @@ class LockClients:
         self._is_overdue = False
         self._is_checking = False
         self._holder_at = -math.inf  # when a holder's request last ended
+        self._restart_deadline = -math.inf  # until when the previous agent's holders may wait
+        self._watched_since = math.inf  # the watchdog's first ping
         locks.on_acquisition = self._note_holder
+        locks.refresh_lease = self._refresh_lease
+        if 0 < (left_s := stored_sockets.left_s()) <= RESTART_S:  # a first start has more time, and no holders
+            self._restart_deadline = contact.now() + left_s
+            systemd.limit_watchdog(self.watchdog_s)
 
     def holders_may_wait_s(self) -> float:
         """Return for how many more seconds the agent may leave its holders without an error. Without any: infinity.
@@ -132,7 +149,28 @@ class LockClients:
     def watchdog_s(self) -> float:
         """Return the watchdog's longest timeout. It shrinks as a lease ages, so that a freeze adds no new wait."""
         wait_s = self.holders_may_wait_s()
-        return wait_s if wait_s == math.inf else max(OVERRUN_S, min(WATCHDOG_S, math.floor(wait_s)))
+        limit_s = wait_s if wait_s == math.inf else max(OVERRUN_S, min(WATCHDOG_S, math.floor(wait_s)))
+        return min(limit_s, self._restart_limit_s(has_holders=wait_s < math.inf))
+
+    def _restart_limit_s(self, *, has_holders: bool) -> float:
+        """Return the rest of the unit's time limit for the restart, while holders may still depend on that limit.
+
+        The unit enforces it only until the agent is ready. After the deadline, the holders' retries depend on it.
+        """
+        now = self._contact.now()
+        self._watched_since = min(self._watched_since, now)
+        leases = [self._home, *(lease for lease in self._remote.values() if lease.is_kept)]
+        is_needed = now < self._watched_since + BACKLOG_S or (has_holders and any(map(self._may_be_inherited, leases)))
+        if not is_needed or now >= self._restart_deadline + RETRIES_S:
+            return math.inf
+        return max(0.0, self._restart_deadline - now) + RESTART_UNIT_S - RESTART_S
+
+    async def _refresh_lease(self, datacenter: str) -> None:
+        """Renew an old lease for a new holder. After an outage, its first watch would otherwise fail."""
+        lease = self._lease_of(datacenter)
+        if self._left_s(lease, lease.started_at) < self._duration_s(lease) - CURRENT_S:
+            lease.keep()
+            await wait_at_most(CURRENT_S, lease.renew())
 
     async def serve(self, request: Request, attempt: Callable[[], Awaitable[Response]]) -> Response:
         """Return the result of `attempt()`. Raises NoLeader if the lease expires first.
@@ -267,7 +305,9 @@ class LockClients:
         return versions is not None
 
     def _note_ended(self, request: Request) -> None:
-        if not self._tasks.stopped:
+        if not isinstance(request.last_query, KeyQuery):
+            self._note_holder()
+        elif not self._tasks.stopped:
             self._ended[self._subject_of(request)._replace(min_index=0)] = None
 
     def _examine_ended(self) -> None:

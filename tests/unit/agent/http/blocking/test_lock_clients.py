@@ -27,7 +27,15 @@ from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.engine.rows import KVRow
 from rostra.server.state.key_value.kv import GetKey, KeyNames, ListKeys, SetKey
 from rostra.server.state.key_value.session import CreateSession
-from rostra.wire.conventions.lock_timing import CLOSED_S, LEASE_S, OVERRUN_S, RESTART_S, RESTART_UNIT_S, SILENCE_S
+from rostra.wire.conventions.lock_timing import (
+    CLOSED_S,
+    LEASE_S,
+    OVERRUN_S,
+    RESTART_S,
+    RESTART_UNIT_S,
+    RETRIES_S,
+    SILENCE_S,
+)
 from rostra.wire.errors import NoLeader
 from tests.support.store_servers import StoreServers
 
@@ -218,6 +226,28 @@ async def test_retries_fail_until_a_barrier_is_answered(host: Host) -> None:
     assert not retry.done()
 
 
+@pytest.mark.parametrize("datacenter", ["", "dc2"])
+async def test_acquisition_just_after_an_outage_gets_a_whole_lease(host: Host, datacenter: str) -> None:
+    site = host.remote if datacenter else host.home
+    await host.block(GetKey("app/a"), datacenter)
+    site.hang()
+    await host.wait(LEASE_S + 1)
+    site.barrier_gate = None  # the barrier from before the outage stays unanswered
+
+    await host.locks.refresh_lease(datacenter)
+
+    site.hang()
+    request = await host.block(GetKey("app/a"), datacenter)
+    await host.wait(LEASE_S - STEP_S)
+    assert not request.done()
+
+
+async def test_acquisition_with_a_fresh_lease_sends_no_barrier(host: Host) -> None:
+    barriers = host.home.barriers
+    await host.locks.refresh_lease("")
+    assert host.home.barriers == barriers
+
+
 async def test_cut_link_fails_only_the_holders_of_that_datacenter(host: Host) -> None:
     local = await host.block(GetKey("app/a"))
     remote = await host.block(GetKey("app/a"), "dc2")
@@ -337,6 +367,53 @@ async def test_new_agent_without_a_lease_lets_no_holder_wait_for_another_restart
     new_host.home.hang()
     new_host.locks.note(ACQUIRE)
     assert new_host.clients.holders_may_wait_s() < RESTART_UNIT_S
+
+
+async def restart(host: Host, left_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace the agent with one that has begun to serve `left_s` before the deadline of its start."""
+    deadline = host.now + left_s
+    monkeypatch.setattr(stored_sockets, "left_s", lambda: max(0.0, deadline - host.now))
+    host.clients = LockClients(host.contact, host.tasks, host._results_of, lambda: None, host.locks)
+    await host.settle()
+
+
+@pytest.mark.parametrize("left_s", [0.5, 3, RESTART_S])
+async def test_watchdog_of_a_new_agent_keeps_the_time_limit_of_the_restart(host: Host, left_s, monkeypatch) -> None:
+    host.home.hang()
+    await restart(host, left_s, monkeypatch)
+    limit_at = host.now + left_s + RESTART_UNIT_S - RESTART_S
+    assert host.now + systemd._limit_s() <= limit_at, "the holders' requests may still be unread"
+
+    request = await host.block(GetKey("app/a"))
+    while not request.done():
+        assert host.now + host.clients.watchdog_s() <= limit_at
+        await host.wait(STEP_S)
+    await host.wait(RETRIES_S + RESTART_S)
+    assert host.clients.watchdog_s() >= OVERRUN_S
+
+
+@pytest.mark.parametrize(("has_holder", "expected_s"), [(True, lock_clients.WATCHDOG_S), (False, math.inf)])
+async def test_restart_limits_no_watchdog_with_a_lease_or_without_holders(
+    host: Host, has_holder: bool, expected_s: float, monkeypatch
+) -> None:
+    await restart(host, 2, monkeypatch)
+    host.clients.watchdog_s()
+    if has_holder:
+        await host.block(GetKey("app/a"))
+    else:
+        host.home.hang()
+    await host.wait(lock_clients.BACKLOG_S)
+    assert host.clients.watchdog_s() == expected_s
+
+
+async def test_first_start_limits_no_watchdog(host: Host, monkeypatch) -> None:
+    await restart(host, stored_sockets.STARTUP_S, monkeypatch)
+    assert host.clients.watchdog_s() == math.inf
+
+
+async def test_quick_renewal_shortens_the_watchdog_at_once(host: Host) -> None:
+    await host.clients.serve(Request("PUT", f"/v1/session/renew/{SESSION}", {}), AsyncMock())
+    assert host.clients.watchdog_s() == lock_clients.WATCHDOG_S
 
 
 @pytest.mark.parametrize(("outage_s", "expected_s"), [(LEASE_S, OVERRUN_S), (CLOSED_S, SILENCE_S)])
