@@ -92,7 +92,9 @@ async def put(request: Request, agent: Agent) -> Response:
     )
     agent.known_locks.note(command)
     is_written = await write(agent.servers, command, request.caller)
-    if not is_written and command.cas is not None and has_semaphore_name(key):
+    if is_written and command.acquire:
+        await agent.known_locks.refresh_lease(query.get("dc"))
+    elif not is_written and command.cas is not None and has_semaphore_name(key):
         await _pace_contender(request, agent, command)
     return json_response(is_written)
 
@@ -196,7 +198,8 @@ async def why(request: Request, agent: Agent, key: str) -> Response:
     `server/leader/session_expiry.py`.
     """
     about = await agent.servers.call(LOCK_STATE, {"key": key}, caller=request.caller)
-    if about["key"] is None and about["past"] is None and not about["closed_ms"]:
+    closed_slots = about.get("closed_slots", ())
+    if about["key"] is None and about["past"] is None and not about["closed_ms"] and not closed_slots:
         return Response(404)
     row = read_row(KVRow, about["key"]) if about["key"] is not None else KVRow(key, b"")
     shown = {
@@ -204,6 +207,7 @@ async def why(request: Request, agent: Agent, key: str) -> Response:
         "LockIndex": row.lock_index,
         "Holder": _holder(about) if about["session"] is not None else None,
         "ClosedFor": ttl_text(about["closed_ms"]),
+        "ClosedSlots": closed_slots,
         "LastHold": _past(read_row(PastHoldRow, about["past"])) if about["past"] is not None else None,
     }
     return json_response(shown)

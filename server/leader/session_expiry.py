@@ -59,7 +59,7 @@ class SessionExpiry:
         """Describe the lock on a key (see `state/key_value/lock.py`), adding the timers that only the leader knows.
 
         In the result, `ends_in_ms` is the time until the holder's session expires, or None if there is no session with
-        a TTL. `closed_ms` is the remaining closed time.
+        a TTL. `closed_ms` is the remaining closed time, and `closed_slots` has the keys of a semaphore's closed slots.
         """
         node = self._node
         about = about_lock(tables, key)
@@ -71,7 +71,8 @@ class SessionExpiry:
             lifetime_ms = max(session.ttl_ms * TTL_FACTOR, least_lifetime_s(tables, session) * 1000)
             ends_in_ms = max(0, round(lifetime_ms - unseen_ms))
         closed_ms = round(node.closed_s(key) * 1000)
-        return cast(LockState, {**about, "ends_in_ms": ends_in_ms, "closed_ms": closed_ms})
+        slots = [slot for slot in tables.closed_slots.get(key, ()) if node.lock_timers.left_s(slot)]
+        return cast(LockState, {**about, "ends_in_ms": ends_in_ms, "closed_ms": closed_ms, "closed_slots": slots})
 
     async def log_renewals(self) -> bool:
         """Write the session renewals since the previous call to the Raft log. Return whether more can arrive."""

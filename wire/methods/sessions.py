@@ -18,6 +18,7 @@ class LockState(TypedDict):
     past: RowFields | None  # the previous hold
     ends_in_ms: int | None  # until the session expires; None without a TTL
     closed_ms: int  # the remaining closed time
+    closed_slots: NotRequired[Sequence[str]]  # of a semaphore: their contender keys; 0.7.0 closes none
 
 
 LockKey = TypedDict("LockKey", {"key": str})

@@ -176,15 +176,23 @@ def _why(call: Call) -> None:
 
 
 def _about(client: Client, key: str) -> Iterator[dict[str, Any]]:
-    """Yield the holder and history of a lock, or of each holder of a semaphore."""
+    """Yield the holder and history of a lock, or of each held or closed slot of a semaphore."""
     rows = client.find(key_path(key), {}) or []
     semaphore = holders_in(rows[0]) if rows else None
-    for name in [key] if semaphore is None else [key.removesuffix(".lock") + holder for holder in semaphore["Holders"]]:
-        about = client.find(key_path(name), {"why": ""})
-        if isinstance(about, list):
-            raise Failed(f"{client.address} is a Consul agent, which does not record the history of locks")
-        if about:
+    own = _history(client, key)
+    if own and semaphore is None:
+        yield own
+    held = [key.removesuffix(".lock") + holder for holder in semaphore["Holders"]] if semaphore is not None else []
+    for slot in dict.fromkeys([*held, *own.get("ClosedSlots", ())]):
+        if about := _history(client, slot):
             yield about
+
+
+def _history(client: Client, key: str) -> dict[str, Any]:
+    about = client.find(key_path(key), {"why": ""})
+    if isinstance(about, list):
+        raise Failed(f"{client.address} is a Consul agent, which does not record the history of locks")
+    return about or {}
 
 
 def _shown(about: dict[str, Any]) -> str:

@@ -168,7 +168,9 @@ def _key_value(schemas: Schemas) -> dict[str, Json]:
     numbers = each(INTEGER, "Flags LockIndex") | _INDEXES
     pair = schemas.object("KeyValue", each(STRING, "Key Session"), {"Value": nullable(_BASE64)}, numbers)
     holds = each(nullable(OBJECT), "Holder LastHold")
-    lock = schemas.object("LockHistory", each(STRING, "Key ClosedFor"), {"LockIndex": INTEGER}, holds)
+    lock = schemas.object(
+        "LockHistory", each(STRING, "Key ClosedFor"), {"LockIndex": INTEGER, "ClosedSlots": _STRINGS}, holds
+    )
     session = schemas.object(
         "Session",
         each(STRING, "ID Name Node Behavior TTL"),

@@ -35,6 +35,7 @@ async def test_why_tells_who_holds_a_lock_and_what_ended_the_last_hold(api, sess
             "Checks": [{"CheckID": "serfHealth", "Status": "passing"}],
         },
         "ClosedFor": "",
+        "ClosedSlots": [],
         "LastHold": None,
     }
     api.servers.apply(DestroySession(session))
