@@ -57,7 +57,7 @@ def _check_upgrade(config: Config, *, is_quiet: bool) -> None:
 
     obstacles = find_obstacles(get)
     if obstacles.blocking:
-        raise Failed(f"Config validation failed: {obstacles.error()}")
+        raise Failed(joined(f"Config validation failed: {obstacles.error()}".splitlines()))
     if not is_quiet:
         warn(*obstacles.warnings())
 

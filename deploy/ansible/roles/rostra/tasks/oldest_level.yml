@@ -14,7 +14,7 @@
 
 - name: Require the oldest supported feature level
   ansible.builtin.assert:
-    that: rostra_outdated | length == 0
+    that: not rostra_outdated
     quiet: true
     fail_msg: >-
       This site cannot be upgraded while it runs, because feature level {{ rostra_oldest_level }} is required: {{ rostra_outdated }}
