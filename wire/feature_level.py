@@ -127,7 +127,7 @@ class Needs:
             newer |= newer_fields(command)
             for name, row in getattr(command, "maps", {}).items():
                 newer |= {f"{name}.{field}": level for field, level in newer_fields(row).items()}
-            if newer:
+            if newer or command.kind in self._made_of:
                 self.newer[command.kind] = newer
 
     def __contains__(self, kind: object) -> bool:
