@@ -20,9 +20,8 @@ _NOMAD = {
     "service_prefix": {"": {"policy": "write"}},
 }
 NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?")
-#: Consul's template takes no name. With one, it has the rules for one node that it had before `NOMAD_CLIENT_LEVEL`.
+#: Consul's template takes no name. With one, it has the rules for that node, which stored tokens may rely on.
 NOMAD_CLIENT = "builtin/nomad-client"
-NOMAD_CLIENT_LEVEL = 7
 #: The templates that need no name.
 NAMELESS: dict[str, Mapping[str, object]] = {
     "builtin/dns": _DNS,

@@ -15,7 +15,7 @@ from rostra.acl.intention import split_source
 from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey, key_of, title
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions
-from rostra.mesh.kinds.intentions import SITE_IN_NAME, with_sources
+from rostra.mesh.kinds.intentions import SITE_IN_NAME
 
 #: How often a single entry is tried. It may need entries that come after it.
 PASSES_MAX = 8
@@ -103,10 +103,9 @@ def _write_intentions(entry: Json, lacks_extensions: bool) -> Generator[Attempt,
         if not split_source(source["Name"])[0]
     )
     whole = {"Kind": INTENTIONS, "Name": entry["Name"], "Sources": sources}
-    for one in (whole, with_sources(whole, of_peers=False)):  # servers below feature level 5 refuse a Peer
-        if sources and one and not (yield from _error_of(one | {"Meta": {SUBSTITUTE_KEY: _hash(one)}})):
-            denied = "all its sources" if denies_all else "its sources with Permissions"
-            return f"{title(entry)} is written only in part, and {denied} are denied: {error}"
+    if sources and not (yield from _error_of(whole | {"Meta": {SUBSTITUTE_KEY: _hash(whole)}})):
+        denied = "all its sources" if denies_all else "its sources with Permissions"
+        return f"{title(entry)} is written only in part, and {denied} are denied: {error}"
     return f"{title(entry)} is not written: {error}"
 
 

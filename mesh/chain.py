@@ -128,21 +128,6 @@ def chain_part(entry: Json) -> Json:
     return part
 
 
-def for_older_agents(part: Json) -> Json:
-    """Return an entry in which each target at a peer also names a datacenter that does not exist.
-
-    An agent that does not know `Peer` then finds no endpoint, rather than the local service of the same name.
-    """
-    redirect = {"Redirect": _marked(part["Redirect"])} if "Redirect" in part else {}
-    failover = {subset: _marked(section) for subset, section in part.get("Failover", {}).items()}
-    return part | redirect | ({"Failover": failover} if failover else {})
-
-
-def _marked(to: Json) -> Json:
-    targets = {"Targets": tuple(map(_marked, to["Targets"]))} if "Targets" in to else {}
-    return to | targets | ({"Datacenter": f"peer--{to['Peer']}"} if "Peer" in to else {})
-
-
 def protocol_of(service: str, find: Find) -> tuple[str, str]:
     """Return a service's protocol, and a label for the entry that sets it, such as `service-defaults/web`. Return
     ("tcp", "") if no entry sets a protocol.

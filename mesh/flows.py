@@ -120,8 +120,8 @@ _BY_PATH = {"method", "route"}
 class FlowQuery(NamedTuple):
     """A query for flows. `service` matches either end. `is_live` asks for the latest single calls instead of sums.
 
-    `since_s` and `until_s` count back from now. Earlier releases ignore `until_s`. Only a query that `has_marks` gets
-    flows with `is_cut` and `is_repeated`, because a reader that lacks those fields would take two flows for one.
+    `since_s` and `until_s` count back from now. Only a query that `has_marks` gets flows with `is_cut` and
+    `is_repeated`, because 0.7.0 lacks those fields and would take two flows for one.
     """
 
     since_s: int = 300

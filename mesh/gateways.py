@@ -97,12 +97,6 @@ def tls_of(gateway: Json, listeners: Iterable[Json], service: Json) -> Json:
     return settings | {"SDS": general.get("SDS", {}) | own.get("SDS", {}) | service.get("TLS", {}).get("SDS", {})}
 
 
-def field_of_level_4(entry: Json) -> str:
-    """Name a field of the entry that servers below feature level 4 do not know, or return ""."""
-    holders = {API: (entry,), "tcp-route": entry.get("Services", ())}.get(entry["Kind"], ())
-    return next((name for holder in holders for name in ("Defaults", "Limits", "TLS") if holder.get(name)), "")
-
-
 def restrictions_of(holder: Json) -> Json:
     """Return the `ClientNetworks` and `MaxRequestBytes` of a tcp-route, or of a rule of an http-route."""
     return {name: value for name, value in holder.get("Filters", {}).items() if name in RESTRICTIONS}

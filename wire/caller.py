@@ -1,7 +1,7 @@
 """The caller of a request: its ACL token, trace context and address, which travel to the server that handles it.
 
-On the wire a caller is a map, whose unknown keys are ignored so that keys can be added. A plain token string, as sent
-before 0.1.0, is still accepted.
+On the wire a caller is a map, whose unknown keys are ignored so that keys can be added. A plain string is a token
+alone, as the verb "fetch" sends it.
 """
 
 from __future__ import annotations

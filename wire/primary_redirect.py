@@ -2,7 +2,7 @@
 
 Each site deduplicates writes by itself. An agent therefore names the primary in `Caller.primary`, and a site of a
 federation that recognizes another one responds with a *redirect*. The agent follows the redirect only if the primary
-that it named has certainly not applied the write. Independent sites and older servers ignore the name.
+that it named has certainly not applied the write. Independent sites ignore the name.
 """
 
 from __future__ import annotations

@@ -19,8 +19,6 @@ PROGRESS_EVERY_S = 1.0
 LARGE_WRITE_GRACE_S = 4.0
 #: After this long, only rows count as progress.
 PREPARE_S_MAX = 120.0
-#: The feature level from which a node accepts progress chunks before the status of a read of another datacenter.
-EARLY_PROGRESS_LEVEL = 7
 
 _CHUNK = pack_rows(0, 0, (), (), ())
 

@@ -226,12 +226,6 @@ def peers_of(resolver: Json) -> set[tuple[str, str]]:
     return {(to["Peer"], to.get("Service") or resolver["Name"]) for to in _resolved_to(resolver) if "Peer" in to}
 
 
-def routing_field_of_level_5(entry: Json) -> str:
-    """Name a field that leads to other sites and that servers below feature level 5 do not know, or return ""."""
-    holders = (entry, *_resolved_to(entry), *entry.get("UpstreamConfig", {}).get("Overrides", ()))
-    return next((name for holder in holders for name in ("Peer", "NearestSites") if name in holder), "")
-
-
 def _resolved_to(entry: Json) -> list[Json]:
     failovers = entry.get("Failover", {}).values()
     targets = [target for failover in failovers for target in failover.get("Targets", ())]

@@ -72,7 +72,7 @@ class ReadQueue(Generic[C]):
         self,
         slots: int,
         slots_per_client: int,
-        on_heavy: Callable[[C, Usage], None],
+        on_heavy: Callable[[C, Usage], None] = lambda client, usage: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._slots = slots

@@ -24,7 +24,7 @@ from rostra.server.state.engine.rows import CaRow, IntentionRow, RootRow, Sessio
 from rostra.server.state.engine.snapshot import CHUNK_ROWS, FORMAT, Dump, Loader
 from rostra.server.state.federation.replication import REPLICATED, table_of
 from rostra.server.state.history.restoring import row_problems
-from rostra.server.state.history.versions import HISTORY_LEVEL, TABLE_PREFIX
+from rostra.server.state.history.versions import TABLE_PREFIX
 from rostra.server.state.membership.operator import SetAutopilot
 from rostra.server.state.mesh.authority import SECRETS, signing_key_name
 from rostra.server.state.mesh.config_entry import source_of
@@ -93,7 +93,6 @@ class DumpReader:
             max_array_len=ITEMS_MAX,
             max_map_len=ITEMS_MAX,
         )
-        self._skips_history = level < HISTORY_LEVEL  # some servers lack its tables
         self._keep = keep
         self._open_with = secrets
         self.for_the_log: Callable[[str, str], str] = lambda name, key: key  # a server seals the key again
@@ -149,7 +148,7 @@ class DumpReader:
             (rows,) = rest
             if len(rows) > CHUNK_ROWS:
                 raise BadRequest(f"a chunk of more than {CHUNK_ROWS} rows")
-            if self._tables[name].part in self._keep or (self._skips_history and name.startswith(TABLE_PREFIX)):
+            if self._tables[name].part in self._keep:
                 return b""
             if name == "secrets":
                 return pack((name, [self._opened(*row) for row in rows]))

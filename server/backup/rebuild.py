@@ -37,7 +37,7 @@ from rostra.server.state.engine.entry import FORMAT, pack_entry
 from rostra.server.state.engine.protocols import Command
 from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.engine.snapshot import Loader
-from rostra.server.state.federation.lineage import LINEAGE_LEVEL, lineage_of, new_span
+from rostra.server.state.federation.lineage import lineage_of, new_span
 from rostra.server.state.federation.link import PENDING, DeleteLink
 from rostra.server.state.federation.primary import followed
 from rostra.server.state.federation.primary_owned import is_own_token
@@ -50,7 +50,7 @@ from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import Conflict, Internal
-from rostra.wire.feature_level import Hold
+from rostra.wire.feature_level import OLDEST_LEVEL, Hold
 from rostra.wire.values.address import host_port
 
 #: Names the snapshot that a data directory was rebuilt from, so that an interrupted play can resume.
@@ -133,8 +133,8 @@ class Rebuild:
         self._store = Store()
         self._store.adopt(loaded)
         # The server would raise the feature level at its start, but the new span needs it now.
-        self._apply(RaiseLevel(min(LINEAGE_LEVEL, hold.level) if hold else LINEAGE_LEVEL))
-        if tables.level >= LINEAGE_LEVEL and not followed(tables):
+        self._apply(RaiseLevel(OLDEST_LEVEL))
+        if not followed(tables):
             lineage = new_span(at_snapshot.spans, loaded.index, at_snapshot.terms)
             tables.lineage.put("", lineage._replace(position=at_snapshot.position))
         for server in self.lost:
@@ -317,9 +317,4 @@ def _check_hold(saved: Saved, hold: Hold) -> None:
         raise Conflict(
             f"the snapshot needs level {saved.origin.level}, and this server has {hold}: remove the setting, or use an"
             " older snapshot"
-        )
-    if hold.level < LINEAGE_LEVEL and any(link.is_datacenter for link in saved.tables.links.rows.values()):
-        raise Conflict(
-            f"rebuilding a linked datacenter needs level {LINEAGE_LEVEL}, and this server has {hold}: remove the"
-            " setting on all servers"
         )

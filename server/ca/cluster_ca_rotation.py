@@ -109,7 +109,7 @@ class ClusterCa:
             "Check the servers' clocks. If they are right, wait an hour, or run: rostra operator cluster-ca rotate",
             for_s=REPORTED_S,
         )
-        if clock.is_certain and should_backdate(ca_pem, clock.now_ms) and node.level.in_force >= BeginClusterCa.since:
+        if clock.is_certain and should_backdate(ca_pem, clock.now_ms):
             cert_pem = await asyncio.to_thread(backdate_root, ca_pem, key_pem, clock.now_ms)
             await node.own_write(BeginClusterCa(cert_pem, key_pem), hold_s=2)
             log.warn("replacing the cluster CA, which is not valid yet", to=hash_of(cert_pem))

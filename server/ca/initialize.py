@@ -11,7 +11,7 @@ import json
 from typing import Any
 
 from rostra.runtime.observability import log as logging
-from rostra.server.ca.issue import create_cluster_ca, create_root
+from rostra.server.ca.issue import create_cluster_ca
 from rostra.server.ca.mesh_ca import MeshCa
 from rostra.server.ca.settings import read_config, settings_of
 from rostra.server.leader.bootstrap_entries import BootstrapEntries
@@ -20,8 +20,6 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.raft.configuration import Members
 from rostra.server.state.membership.cluster import Bootstrap
 from rostra.server.state.membership.operator import SetAutopilot
-from rostra.server.state.mesh.authority import SetAuthority
-from rostra.server.state.mesh.ca import SetRoot
 
 log = logging.get("server")
 
@@ -50,31 +48,16 @@ async def found(
     if autopilot and not node.tables.autopilot.rows:
         await node.own_write(SetAutopilot(**autopilot, cas=0), hold_s=5)
     await roster.sync_rows()
-    if not node.tables.roots.rows:
-        await _initialize_mesh_ca(node, mesh_ca)
+    # Any other first root is left to `MeshCa.keep`: an unreachable provider must not block the leader's duties.
+    if not node.tables.roots.rows and (not mesh_ca.first_config or _is_built_in(mesh_ca.first_config)):
+        await mesh_ca.found()
 
 
 async def _await_feature_levels(node: ServerNode) -> None:
-    """Wait briefly until every server has announced its feature level. Sealing and config entries depend on it."""
+    """Wait briefly until every server has announced its feature level. Config entries may depend on it."""
     deadline = node.clock() + MEETING_S
     while not all(server.level for server in node.level.announced()) and node.clock() < deadline:
         await asyncio.sleep(0.02)
-
-
-async def _initialize_mesh_ca(node: ServerNode, mesh_ca: MeshCa) -> None:
-    await node.level.raise_it()
-    is_sealed = node.level.in_force >= SetAuthority.since
-    if mesh_ca.first_config and not (is_sealed and _is_built_in(mesh_ca.first_config)):
-        return  # left to `MeshCa.keep`: an unreachable provider must not block the leader's duties
-    if is_sealed:
-        await mesh_ca.found()
-    else:
-        fields, key_pem = await asyncio.to_thread(create_root, mesh_ca.first_trust_domain(), node.wall_ms(), 1)
-        await node.own_write(SetRoot(root=fields, private_key_pem=key_pem, expected_active=""), hold_s=5)
-        log.warn(
-            "the mesh CA's first root is not sealed: a server is outdated or unreachable",
-            later="rostra connect ca rotate",
-        )
 
 
 def _is_built_in(config: str) -> bool:

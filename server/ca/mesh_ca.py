@@ -25,9 +25,6 @@ from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.ca.secret_files import check_named_by_api, client_certificate_files
 from rostra.server.ca.settings import (
     ADDRESS_RULE,
-    CLUSTER_ID_SINCE,
-    NEWER_FIELDS,
-    NEWER_FIELDS_SINCE,
     OF_A_VAULT,
     is_unencrypted,
     login_files,
@@ -59,7 +56,6 @@ from rostra.server.state.mesh.authority import (
     FormerRow,
     ReportBundles,
     RotationRow,
-    SetAuthority,
     authority_of,
     edition_of,
     signing_key_name,
@@ -102,17 +98,8 @@ class _Outcome(NamedTuple):
     is_rotating: bool = False
     warnings: tuple[str, ...] = ()
 
-    def response(self, args: CaChange) -> CaChanged | bool:
-        """Build the RPC reply, which says whether a rotation has begun and lists any warnings.
-
-        Older agents do not set `with_warnings` in the request. They get only a boolean that says whether a rotation has
-        begun.
-        """
-        return (
-            CaChanged(is_rotating=self.is_rotating, warnings=self.warnings)
-            if args.get("with_warnings")
-            else self.is_rotating
-        )
+    def response(self) -> CaChanged:
+        return CaChanged(is_rotating=self.is_rotating, warnings=self.warnings)
 
 
 class MeshCa:
@@ -175,9 +162,8 @@ class MeshCa:
     async def _make_first_root(self, trust_domain: str) -> None:
         ca = authority_of(self._node.tables)
         config, supplied = read_config(json.loads(self.first_config)) if self.first_config else (ca.config, {})
-        if self._trust_domain and self._node.level.in_force >= CLUSTER_ID_SINCE:
+        if self._trust_domain:
             config = with_cluster_id(config, trust_domain.removesuffix(".consul"))
-        self._check_level(config)
         provider = await call_provider(
             new_provider, config, supplied, trust_domain, self._node.wall_ms(), self._token_dirs
         )
@@ -191,8 +177,6 @@ class MeshCa:
         await node.barrier("default")  # a previous leader may have created it
         if node.tables.roots.rows or node.clock() < self._renewal_at:
             return
-        if node.level.in_force < SetAuthority.since:
-            raise node.level.too_early("connect.ca_config", SetAuthority.since)
         try:
             await self.found()
         except BadRequest as error:
@@ -316,25 +300,22 @@ class MeshCa:
         async with self._walking:
             return await self._with_nodes(status_of, ca, alarms)
 
-    async def configure(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
+    async def configure(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged:
         config, supplied = read_config(args["config"])
         forced = self._forced(args)
-        self._check_level(config)
         async with self._changing:
-            ca = await self._to_change()
+            ca = await present_ca(self._node)
             await self._check_vault(ca.config, config, supplied, caller)
             config = with_cluster_id(config, ca.config.get("Config", {}).get("cluster_id", ""))
             if ca.rotation.next_id and config == ca.rotation.config and not supplied:
-                return _Outcome(True).response(args)
+                return _Outcome(True).response()
             rotation.refuse_during_rotation(ca)
             if "Provider" not in config and (present := settings_of(ca.config).provider) != "consul":
                 raise BadRequest(f'Provider is missing: the whole configuration is replaced, and it is "{present}" now')
             if not supplied and _keeps_root(ca.config, config):
                 await self._write("CA configuration changed", rotation.configure(ca, config, self._node.wall_ms()))
-                return _Outcome().response(args)
-            return (await self._adopt(ca, config, await self._new_provider(ca, config, supplied), forced)).response(
-                args
-            )
+                return _Outcome().response()
+            return (await self._adopt(ca, config, await self._new_provider(ca, config, supplied), forced)).response()
 
     async def _check_vault(
         self, present: dict[str, object], config: dict[str, object], supplied: dict[str, str], caller: Caller | None
@@ -358,7 +339,7 @@ class MeshCa:
         if files and not self._token_dirs:
             await call_provider(check_named_by_api, files, fields["Address"])
 
-    async def rotate(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
+    async def rotate(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged:
         """Perform the root rotation step that an operator requests: begin, pause, resume, rollback or finish.
 
         If the provider's root is unchanged, "begin" only renews the intermediate.
@@ -366,11 +347,11 @@ class MeshCa:
         step = text_in(args, "step", 16)
         forced = self._forced(args)
         async with self._changing:
-            ca = await self._to_change()
+            ca = await present_ca(self._node)
             if step == "begin":
                 rotation.refuse_during_rotation(ca)
                 provider = await self._new_provider(ca, ca.config, {})
-                return (await self._adopt(ca, ca.config, provider, forced)).response(args)
+                return (await self._adopt(ca, ca.config, provider, forced)).response()
             if step in ("pause", "resume"):
                 await self._write(f"rotation {step}d", rotation.hold(ca, step == "pause", forced))
             elif step == "rollback":
@@ -381,11 +362,11 @@ class MeshCa:
                 )
             else:
                 raise BadRequest("the rotation step must be begin, pause, resume, rollback or finish")
-        return _Outcome().response(args)
+        return _Outcome().response()
 
     async def request(self, peer: Peer, args: NoArguments, caller: Caller | None) -> str:
         async with self._changing:
-            ca = await self._to_change()
+            ca = await present_ca(self._node)
             key_pem = (await self._keys.opened(ca.secrets.items())).get(REQUEST_KEY)
             if key_pem is None:
                 key_pem = await call_provider(issue.create_key, *settings_of(ca.config).key)
@@ -393,18 +374,18 @@ class MeshCa:
                 await self._write("created a key for an external root to sign", replace(ca, secrets=secrets))
             return await call_provider(issue.intermediate_request, key_pem, ca.active.trust_domain)
 
-    async def import_chain(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged | bool:
+    async def import_chain(self, peer: Peer, args: CaChange, caller: Caller | None) -> CaChanged:
         provider = External(text_in(args, "chain_pem", CHAIN_CHARS_MAX))
         forced = self._forced(args)
         async with self._changing:
-            ca = await self._to_change()
+            ca = await present_ca(self._node)
             key_pem = (await self._keys.opened(ca.secrets.items())).get(REQUEST_KEY)
             if key_pem is None:
                 raise Conflict("no certificate request is pending: create one with `rostra connect ca csr`")
             ca = rotation.without_request(ca)
             kept = {name: value for name, value in ca.config.get("Config", {}).items() if name not in OF_A_VAULT}
             config: dict[str, object] = {"Config": kept, "Provider": "external"}
-            return (await self._adopt(ca, config, provider, forced, key_pem)).response(args)
+            return (await self._adopt(ca, config, provider, forced, key_pem)).response()
 
     async def start_over(self, trust_domain: str, supplied: dict[str, str], previous: RootRow, until_ms: int) -> None:
         """Replace all roots at once with a supplied one, which may have another trust domain.
@@ -412,7 +393,7 @@ class MeshCa:
         `previous` is another cluster's root, which is trusted until `until_ms`.
         """
         async with self._changing:
-            ca = await self._to_change()
+            ca = await present_ca(self._node)
             config = with_cluster_id(ca.config, trust_domain.removesuffix(".consul"))
             provider = await call_provider(new_provider, config, supplied, trust_domain, self._node.wall_ms(), ())
             root, key_pem = await call_provider(self._intermediate, provider, config, trust_domain, "")
@@ -428,7 +409,7 @@ class MeshCa:
         `theirs` is another cluster's CA configuration. It applies unless this cluster already uses Vault.
         """
         async with self._changing:
-            ca = await self._to_change()
+            ca = await present_ca(self._node)
             rotation.refuse_during_rotation(ca)
             if settings_of(ca.config).provider == "vault":
                 config = ca.config
@@ -450,7 +431,7 @@ class MeshCa:
     async def rotate_away_from(self, root_id: str) -> None:
         """Begin a rotation if that root is active, unless one is under way or an operator must supply the next root."""
         async with self._changing:
-            ca = await self._to_change() if root_id in self._node.tables.roots.rows else None
+            ca = await present_ca(self._node) if root_id in self._node.tables.roots.rows else None
             if ca and ca.active.id == root_id and not ca.rotation.next_id and issue.is_made_here(ca.active):
                 await self._adopt(ca, ca.config, await self._new_provider(ca, ca.config, {}))
 
@@ -553,21 +534,6 @@ class MeshCa:
         Scanning all nodes on the event loop would block it.
         """
         return await asyncio.to_thread(work, ca, rotation.nodes_of(self._node.tables), *args)
-
-    async def _to_change(self) -> Authority:
-        ca = await present_ca(self._node)
-        if self._node.level.in_force < SetAuthority.since:
-            raise self._node.level.too_early("a change of the CA", SetAuthority.since)
-        return ca
-
-    def _check_level(self, config: dict[str, object]) -> None:
-        """Raise Conflict if the CA configuration has a field that is too new for the cluster's feature level.
-
-        An older server would ignore that field if it became the leader.
-        """
-        for name in NEWER_FIELDS:
-            if name in provider_config(config) and self._node.level.in_force < NEWER_FIELDS_SINCE:
-                raise self._node.level.too_early(f"{name} in the CA's configuration", NEWER_FIELDS_SINCE)
 
     def _forced(self, args: CaChange) -> tuple[str, ...]:
         for name in args["force"]:

@@ -10,7 +10,7 @@ import secrets
 
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.concurrency.essential_threads import in_essential_thread
-from rostra.runtime.tls.node_role import CLIENT_ONLY, CLIENT_ONLY_LEVEL
+from rostra.runtime.tls.node_role import CLIENT_ONLY
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, handle, method_table
@@ -75,7 +75,7 @@ class NodeCertificates:
             raise NoLeader("the cluster CA is not ready yet: the first leader creates it")
         address = address if is_address(address) else ""
         trust = trust_of(store.tables)
-        role = CLIENT_ONLY if member.role == "client" and self._node.level.reaches(CLIENT_ONLY_LEVEL) else member.role
+        role = CLIENT_ONLY if member.role == "client" else member.role
         wanted = (member.key_hash, member.name, member.node_id, role, address, trust)
         clock = self._node.trusted_clock.read()
         now_s = clock.now_ms / 1000
@@ -130,7 +130,7 @@ class NodeCertificates:
         """Record in the Raft log which CAs a node trusts and which CA issued its certificate. Return False if nothing
         changed.
         """
-        issuers = (issuer,) if issuer and self._node.level.in_force >= 3 else ()
+        issuers = (issuer,) if issuer else ()
         if member.anchors == anchors and (not issuers or member.issuer == issuer):
             return False
         reports = NodeReports(reports=((member.name, member.version, anchors),), issuers=issuers)

@@ -135,7 +135,7 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
 
     While a new root is pending, yield the holders that do not trust it yet. Once the new root is active, yield the
     holders that may still present a leaf of a previous root. Outside a rotation, yield the nodes that would delay the
-    next one: those that are unreachable, or run a version too old to report their certificates.
+    next one: those that are unreachable.
     """
     edition = edition_of(ca.roots)
     active_id = ca.active.id
@@ -148,10 +148,6 @@ def stragglers(ca: Authority, nodes: Nodes) -> Iterator[Straggler]:
         if report is None or report.edition != edition or len(ca.roots) == 1:
             if member.status != "alive":
                 yield Straggler(member.name, "", "cannot be reached")
-            elif member.version.startswith("0.1."):
-                yield Straggler(
-                    member.name, "", f"runs version {member.version}, which cannot report its certificates: upgrade it"
-                )
             elif len(ca.roots) > 1:
                 yield Straggler(member.name, "", "has not reported yet; if this persists, it cannot reach a server")
             continue

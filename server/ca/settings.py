@@ -16,16 +16,23 @@ from rostra.wire.values.durations import parse_duration
 
 #: The first size of each is its default. TLS 1.3 has no P-224, which Consul takes.
 KEY_BITS = {"ec": (256, 384, 521), "rsa": (4096, 2048, 3072)}
-#: The fields that servers know only from feature level `NEWER_FIELDS_SINCE`.
-NEWER_FIELDS = ("RootPKINamespace", "CAPath", "CertFile", "KeyFile", "TLSServerName", "TLSSkipVerify", "AuthMethod")
-NEWER_FIELDS_SINCE = 4
 #: Which Vault is meant, and how it is reached. A new configuration keeps the credential only if these are unchanged.
-OF_A_VAULT = ("Address", "Namespace", "RootPKIPath", "CAFile", *NEWER_FIELDS)
+OF_A_VAULT = (
+    "Address",
+    "Namespace",
+    "RootPKIPath",
+    "CAFile",
+    "RootPKINamespace",
+    "CAPath",
+    "CertFile",
+    "KeyFile",
+    "TLSServerName",
+    "TLSSkipVerify",
+    "AuthMethod",
+)
 ADDRESS_RULE = "Address must be https://HOST[:PORT], or http:// on loopback: the mesh will trust the root that it gives"
 #: These are used, and never stored with the configuration or shown.
 _HANDED = ("Token", "PrivateKey", "RootCert")
-#: The feature level from which a stored configuration may have `cluster_id`.
-CLUSTER_ID_SINCE = 4
 _HOUR_S = 3600
 _YEAR_S = 8760 * 3600
 

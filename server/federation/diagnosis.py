@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 from itertools import islice
 
-from rostra.runtime.concurrency.slices import in_slices
 from rostra.server.federation.metrics import Sample
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -17,7 +15,6 @@ from rostra.server.state.federation.link import ACTIVE
 from rostra.server.state.federation.link_withdrawal import is_optional
 from rostra.server.state.federation.local_override import blocked_tokens
 from rostra.server.state.federation.mesh_gateway import MeshGateways
-from rostra.server.state.federation.outdated_nodes import is_outdated, mesh_instances_on
 from rostra.wire.caller import Caller
 from rostra.wire.conventions.serving import serves
 from rostra.wire.methods import NoArguments
@@ -31,7 +28,6 @@ def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
     """Return the method table. The reply comes from this server's own state, so it needs no leader."""
 
     async def site_state(peer: Peer, request: NoArguments, caller: Caller | None) -> SiteState:
-        outdated = await _outdated_mesh_nodes(node) if node.tables.links.rows else []
         tables = node.store.tables
         primary = tables.primary.get("")
         return {
@@ -39,25 +35,12 @@ def diagnosis_methods(node: ServerNode) -> dict[str, MethodHandler]:
             "primary": primary.datacenter if primary is not None else "",
             "blocked_tokens": len(blocked_tokens(tables)),
             "local_denies": len(tables.denies.rows),
-            "outdated_nodes": outdated,
             "optional_links": [row.name for row in tables.links.rows.values() if is_optional(tables, row)],
             "gateways": await node.read(gateway_counts),
             "withheld": {site: status.withheld for site, status in tables.import_status.rows.items()},
         }
 
     return method_table(handle(LINK_SITE_STATE, site_state, by_node_key))
-
-
-async def _outdated_mesh_nodes(node: ServerNode) -> list[str]:
-    """Return the names of the outdated nodes that have instances in the mesh."""
-    found = []
-    async for members in in_slices(list(node.tables.members.rows.values())):
-        found += await node.read(partial(_with_mesh_instances, [one.name for one in members if is_outdated(one)]))
-    return sorted(found)
-
-
-def _with_mesh_instances(nodes: list[str], tables: Tables) -> list[str]:
-    return [name for name in nodes if mesh_instances_on(tables, name)]
 
 
 def gateway_counts(tables: Tables) -> dict[str, tuple[int, int]]:

@@ -22,7 +22,6 @@ from rostra.server.federation.replication.protocol import VERB, copy_rows
 from rostra.server.federation.replication.validation import NUMBER_MAX
 from rostra.server.rpc.endpoint import HELLO_BYTES_MAX
 from rostra.server.state.federation.lineage import (
-    TERMS_LEVEL,
     Lineage,
     LineageRow,
     lineage_of,
@@ -125,8 +124,7 @@ def _follow(tables: Tables, primary: OtherCopy, now_ms: int) -> None:
     tables.handover.remove("")
     tables.primary.put("", primary.primary)
     tables.replication.put("", ReplicationRow("", primary.primary, batch.primary_index, now_ms))
-    terms = batch.lineage.terms if tables.level >= TERMS_LEVEL else ()
-    tables.lineage.put("", LineageRow(batch.lineage.position, batch.lineage.spans, terms=terms))
+    tables.lineage.put("", LineageRow(batch.lineage.position, batch.lineage.spans, terms=batch.lineage.terms))
 
 
 async def _compare(tables: Tables, link: LinkRow, own: OwnCopy, now_ms: int, dial: Dial) -> OtherCopy:
@@ -152,12 +150,7 @@ async def _compare(tables: Tables, link: LinkRow, own: OwnCopy, now_ms: int, dia
 
 
 def _client(connection: FrameConnection, payload: bytes) -> LinkClient:
-    try:
-        answer = check_hello(payload)
-    except RostraError:
-        raise NoLeader(
-            "it is below feature level 6, and takes a rebuilt primary's older data without asking; upgrade it first"
-        ) from None
+    answer = check_hello(payload)
     if "refusal" in answer:
         raise NoLeader("it has no accepted link to this datacenter")
     client = LinkClient(connection, answer)

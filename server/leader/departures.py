@@ -84,7 +84,7 @@ class Departures:
     async def run_once(self) -> bool:
         """Run a round, at most every `ROUND_S`. Return whether a round was skipped, or a client is absent."""
         node = self._node
-        if node.level.in_force < RemoveMember.since or node.clock() - self._round_at < ROUND_S:
+        if node.clock() - self._round_at < ROUND_S:
             return True
         self._measure()
         if node.tables.migration.rows:  # hosts and tokens are shared with Consul

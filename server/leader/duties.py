@@ -30,7 +30,6 @@ from rostra.server.state.membership.cluster import ReapTombstones, StateHash
 from rostra.server.state.tables import Tables
 from rostra.server.state.transfer.restore import DropStagedState
 from rostra.wire.errors import NoLeader, Timeout
-from rostra.wire.feature_level import FIRST_LEVEL
 
 TICK_S = 0.25
 #: The longest rest of a duty, in ticks.
@@ -140,7 +139,6 @@ class LeaderDuties:
         tables = self._node.store.tables
         if not node.is_leader:
             raise NoLeader
-        node.level.check(UpdateCoordinates.kind, {})
         name = tables.node_name(coordinate.node)
         if name not in tables.nodes.rows:
             return False
@@ -289,9 +287,7 @@ class LeaderDuties:
         """Reap the expired tombstones. The work is split into small Raft entries, so that each applies quickly."""
         below = self._past.before(self._node.clock() - TOMBSTONE_S) + 1
         node = self._node
-        # The first release reaps tables other than KV in a different order, so its state would diverge permanently.
-        floors = ("kv",) if self._node.level.in_force == FIRST_LEVEL else tuple(node.tables.floors.rows)
-        for floor in floors:
+        for floor in tuple(node.tables.floors.rows):
             for _ in range(REAPS_AT_ONCE):
                 reaped = await node.read(partial(Tables.reapable, floor=floor, below=below, at_most=REAPED_AT_ONCE))
                 if not reaped:

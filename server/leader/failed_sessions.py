@@ -28,7 +28,7 @@ ENDED_AT_ONCE = 256
 
 def keeps_sessions(node: ServerNode) -> bool:
     """Return whether sessions outlast the failure of their node in this cluster."""
-    return node.level.in_force >= EndFailedSessions.since and not phase_of(node.tables).is_consul_home
+    return not phase_of(node.tables).is_consul_home
 
 
 class FailedSessions:

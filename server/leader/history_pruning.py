@@ -1,11 +1,10 @@
-"""The leader's duty for the history of versions: begin it after an upgrade, and keep it within its age and size."""
+"""The leader's duty for the history of versions: begin it, and keep it within its age and size."""
 
 from __future__ import annotations
 
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.history.commands import BeginHistory, PruneHistory
-from rostra.server.state.history.versions import HISTORY_LEVEL
 from rostra.server.state.tables import Tables
 
 #: Pruning frees this share of the size limit, and versions may exceed their age by this time, so that it is rare.
@@ -21,8 +20,6 @@ class HistoryPruning:
 
     async def run_once(self) -> None:
         node = self._node
-        if node.level.in_force < HISTORY_LEVEL:
-            return
         if not node.tables.has_history:
             await node.own_write(BeginHistory(), hold_s=2)
         if node.trusted_clock.awaits_comparison:

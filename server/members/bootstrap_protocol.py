@@ -435,7 +435,7 @@ class BootstrapProtocol:
         fields: dict[str, object] = {"expect": self._expected(now), "here": [self.me.name, *sorted(here)]}
         if uncounted := sorted({p.info.name for p in self._empty_peers(now)} - set(here)):
             fields["not_counted"] = uncounted
-            fields["reason"] = self._why_not_mixed or "another server is not ready, or runs an older release"
+            fields["reason"] = self._why_not_mixed or "another server is not ready"
             fields["hint"] = "if this lasts and the cluster is new, set the same bootstrap_expect on all servers"
             return Remark("info", "waiting for servers without bootstrap_expect", fields)
         return Remark("info", "waiting for servers", fields)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -35,12 +34,10 @@ log = get("clock")
 
 PART = "clock"
 FILE_NAME = "last-time"
-#: Set in the hello of a server that has the RPC method SERVER_TIME.
+#: Set in a server's hello, because 0.7.0 calls the RPC method SERVER_TIME only then.
 TELLS_TIME = "tells_time"
 POLL_S = 1.0
 FIRST_POLL_S = 0.1
-#: Asking an older release costs a TLS handshake.
-OLDER_POLL_S = 5.0
 ASK_S = 2.0
 #: How long the time of a server that no longer responds is used, and how long the first comparison is awaited.
 SAMPLE_S = 60.0
@@ -58,17 +55,13 @@ class _Sample(NamedTuple):
 
 
 class ClockMonitor:
-    """Keeps the node's `TrustedClock` informed. `knock(member)` returns that server's reply to an admission check."""
+    """Keeps the node's `TrustedClock` informed."""
 
-    def __init__(
-        self, node: ServerNode, directory: Path, knock: Callable[[Member], Awaitable[dict[str, object]]]
-    ) -> None:
+    def __init__(self, node: ServerNode, directory: Path) -> None:
         self._node = node
         self._clock = node.trusted_clock
         self._path = directory / FILE_NAME
-        self._knock = knock
         self._samples: dict[Member, _Sample] = {}
-        self._knocked_at: dict[Member, float] = {}
         self._transfer_at = math.inf
         self._downtime_s = 0.0
         self.table = method_table(handle(SERVER_TIME, self._host_time, by_node_key))
@@ -86,7 +79,6 @@ class ClockMonitor:
             await asyncio.gather(*map(self._sample, others))
             oldest = node.clock() - SAMPLE_S
             self._samples = {key: one for key, one in self._samples.items() if key in others and one.at > oldest}
-            self._knocked_at = {key: at for key, at in self._knocked_at.items() if at > node.clock() - OLDER_POLL_S}
             self._clock.compare(one.offset_s for one in self._samples.values())
             if node.leader_id is None:
                 leaderless_at = node.clock()
@@ -117,14 +109,9 @@ class ClockMonitor:
                 self._samples[member] = _Sample(at_ms / 1000 - now, now)
 
     async def _ask(self, member: Member) -> object:
-        """Return a server's time, or None if it is not asked now."""
+        """Return a server's time, or None if there is no connection to it."""
         client = self._node.peer(member.id)
-        if client is None or member in self._knocked_at:
-            return None
-        if client.hello.get(TELLS_TIME):
-            return await SERVER_TIME.call(client, {})
-        self._knocked_at[member] = self._node.clock()
-        return (await self._knock(member)).get("at_ms")
+        return None if client is None else await SERVER_TIME.call(client, {})
 
     def _report(self, reading: Reading) -> None:
         doubt_s = (reading.latest_ms - reading.earliest_ms) / 1000

@@ -131,19 +131,16 @@ class Clones:
 
     async def _screen_agent(self, peer: Peer, message: Mapping[str, object]) -> None:
         address = text_in(message, "address", 253) or peer.address
-        process = text_in(message, "process", 64)
-        peer.instance = Instance(process or f"{address} {peer.address}", address, peer.address)
+        peer.instance = Instance(text_in(message, "process", 64), address, peer.address)
         member = self._member(peer)
         clone = self._clones.get((peer.key_hash, peer.instance.id))
         is_listed = member is not None and member.address == address
         if is_listed and clone is None and message.get("is_new") is not True:
             original = await self._connected_original(peer, FAILOVER_ASK_S)
         else:
-            # Two older agents look alike to a probe, so the responder may be the peer itself, at a second address.
-            may_guess = not process and not is_listed and (clone is None or self._now() - clone.first_at < SILENT_S)
             connected, probed, reservations = await asyncio.gather(
                 self._connected_original(peer, ASK_S),
-                self._probed_original(peer, counts_older=bool(process) or may_guess),
+                self._probed_original(peer),
                 self._ask_servers(peer, ASK_S, reserved=True),
             )
             original = connected or probed
@@ -187,13 +184,13 @@ class Clones:
             name=peer.name, key_hash=peer.key_hash, instance=peer.instance.id, close=close, reserved=reserved
         )
         found = self._own_view(query)
-        # A server without a reply is down, or too old to know the method.
+        # A server without a reply is down.
         for _, others in await call_servers(self._peers.clients(), OTHER_INSTANCES, query, timeout_s=timeout_s):
             found += [(Instance(*instance), silent_s) for instance, silent_s in others]
         return found
 
-    async def _probed_original(self, peer: Peer, *, counts_older: bool) -> Instance | None:
-        """Return another process that responds at the node's address. An older release sends no process ID."""
+    async def _probed_original(self, peer: Peer) -> Instance | None:
+        """Return another process that responds at the node's address."""
         member = self._member(peer)
         if member is None or member.address == peer.address:
             return None
@@ -201,8 +198,7 @@ class Clones:
         if info is None:
             return None
         process = text_in(info, "process", 64)
-        is_other = process != peer.instance.id if process else counts_older
-        return Instance(process, member.address) if is_other else None
+        return Instance(process, member.address) if process != peer.instance.id else None
 
     async def _recheck(self, connection: FrameConnection, peer: Peer) -> None:
         """Disconnect an agent if another process was admitted with it, for example at another server at once."""
@@ -274,7 +270,7 @@ class Clones:
 
 def _server_instance(message: Mapping[str, object]) -> Instance:
     address = text_in(message, "address", 253)
-    return Instance(text_in(message, "process", 64) or address, address)
+    return Instance(text_in(message, "process", 64), address)
 
 
 def _refusal(name: str, original: Instance, clone: Instance) -> Denied:

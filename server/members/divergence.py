@@ -16,7 +16,6 @@ import os
 import platform
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Set
-from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 
@@ -34,7 +33,7 @@ from rostra.server.rpc.method import by_node_key, handle, method_table
 from rostra.server.state.store import DATA_BITS, SPAN_COMMANDS
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Denied
-from rostra.wire.methods.raft import CHECKSUMS_LEVEL, COMPARE_CHECKSUMS, Checksums
+from rostra.wire.methods.raft import COMPARE_CHECKSUMS, Checksums
 from rostra.wire.values.shell import shell_words
 
 log = get("server")
@@ -52,8 +51,6 @@ _REMEDY = (
 _BOOKKEEPING_REMEDY = (
     "The data is the same, and no server needs a repair. Unless it follows an upgrade, report it as a bug."
 )
-#: The start of the markers of release 0.5.0.dev1, which also stopped for a difference in tombstones.
-_EARLIER_MARKER = b"This server's state had diverged"
 
 
 def outvoted_at(differing: Mapping[str, Mapping[int, int]], voters: Set[str], server_count: int) -> int | None:
@@ -79,14 +76,7 @@ def check_not_diverged(directory: Path, name: str) -> None:
     if not marker.exists():
         return
     problem = "this server's state has diverged from that of the other servers"
-    hint = _replacement_hint(directory, name)
-    with suppress(OSError):
-        if marker.read_bytes().startswith(_EARLIER_MARKER):
-            hint = (
-                "release 0.5.0.dev1 has stopped it, possibly for a harmless difference in tombstones. Delete this"
-                f" file, start it, and compare its `?stale` reads with those of the others. If they differ, {hint}"
-            )
-    raise UnusableData(f"{marker}: {problem}; {hint}")
+    raise UnusableData(f"{marker}: {problem}; {_replacement_hint(directory, name)}")
 
 
 def _replacement_hint(directory: Path, name: str) -> str:
@@ -152,7 +142,7 @@ class DivergenceMonitor:
         node = self._node
         members = raft.members
         names = {member.id: member.name for member in members}
-        others = [(i, client) for i in names if (client := node.peer(i)) and client.level >= CHECKSUMS_LEVEL]
+        others = [(i, client) for i in names if (client := node.peer(i))]
         # Compare what was sent, not later spans. Then the others find the same difference, and can report the stop.
         own = node.store.span_checksums()
         replies = await call_servers(others, COMPARE_CHECKSUMS, self._message(own), timeout_s=ASK_S)

@@ -496,9 +496,7 @@ class Roster:
             self._versions[server_id] = version
 
     def note_serf_port(self, server_id: str, hello: Mapping[str, object]) -> None:
-        """Record the LAN port of the agent on the host of server `server_id`. Older servers do not announce the
-        port.
-        """
+        """Record the LAN port of the agent on the host of server `server_id`."""
         if type(port := hello.get("serf_port")) is int and 0 < port < 65536:
             self._serf_ports[server_id] = port
 

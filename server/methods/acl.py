@@ -96,8 +96,6 @@ class Acls:
         """
         node = self._node
         tables = self._node.store.tables
-        if node.level.in_force < BeginAcls.since:
-            return False
         state = tables.acl.get("")
         if state is None:
             await node.own_write(BeginAcls(secrets.token_hex(32)), hold_s=2)

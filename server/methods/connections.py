@@ -156,7 +156,7 @@ class Connections:
     ) -> None:
         with suppress(RostraError, TimeoutError):  # its hosts are then reported as silent
             async with asyncio.timeout(SERVER_S):
-                reply = await CONNECTIONS_OF_SERVER.call(client, args, *on_behalf_of(caller, client))
+                reply = await CONNECTIONS_OF_SERVER.call(client, args, on_behalf_of(caller))
                 responses |= cast(ConnectionsByNode, reply)
 
     async def _ask_hosts(

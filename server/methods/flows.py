@@ -73,8 +73,6 @@ class _Merged:
         """
         tallies = self.tallies
         question = self.question
-        if question.until_s and not reply.get("knows_until"):
-            raise ValueError("the response covers another time range")
         node = host if "node" in question.by and self.can.node_read(host) else ""
         unit_ms = 1 if question.is_live else question.span_s * 1000
         self.is_partial |= reply["is_partial"] is True
@@ -208,7 +206,7 @@ class Flows:
         with suppress(RostraError, TimeoutError, ValueError):  # its hosts are then reported as silent
             async with asyncio.timeout(SERVER_S):
                 args = FlowsQuery(question=merged.question)
-                reply = await FLOWS_GATHER.call(client, args, *on_behalf_of(caller, client))
+                reply = await FLOWS_GATHER.call(client, args, on_behalf_of(caller))
             await merged.take(reply)
             merged.hosts |= reply["hosts"]
 

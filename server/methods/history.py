@@ -16,7 +16,6 @@ from rostra.server.node.policies import Compiling
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import checked_by_handler, handle, method_table
-from rostra.server.state.access.acl import LARGE_RULES_LEVEL, SetPolicy
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.history.commands import PurgeVersions
 from rostra.server.state.history.points import Point, not_recorded
@@ -102,10 +101,7 @@ class HistoryMethods:
         def describe(can: Authorizer, tables: Tables) -> PurgeReport:
             self._require(caller, can, command.may_write, command.name)
             self._check_past(command.version or 0)
-            report = previews.describe_purge(tables, command, can)
-            if report["count"] and report["needs_exact"]:
-                self._node.level.check(command.kind, {"is_exact": True})
-            return report
+            return previews.describe_purge(tables, command, can)
 
         return await self._read(request["mode"], caller, describe)
 
@@ -131,7 +127,6 @@ class HistoryMethods:
         node = self._node
         checked_at = node.store.index
         index = request["index"]
-        node.level.check(UndoWrite.kind, {})
         self._check_past(index)
         plan = plan_undo(tables, index)
         _check_visible(plan, index, can)
@@ -174,8 +169,6 @@ class HistoryMethods:
                 if node.tokens is not None and caller is not None:
                     accessor, _ = node.tokens.author(caller)
                     check_lockout(command, accessor, tables, node.tokens, node.wall_ms())
-                if isinstance(command, SetPolicy) and command.is_large():
-                    node.level.check_replicated("a policy of this size", LARGE_RULES_LEVEL)
         except (BadRequest, Conflict) as e:
             return e.message
         return ""

@@ -43,7 +43,6 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, acl_write, anyone, handle, method_table
 from rostra.server.state.access.acl import ANONYMOUS, LINKS_MAX, DeleteTokens, SetToken, begun
 from rostra.server.state.access.auth_method import MethodRow, token_name, token_ttl_ms
-from rostra.server.state.engine.actor import SUBJECT_LEVEL
 from rostra.server.state.federation.primary_owned import is_own_token
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied
@@ -312,9 +311,9 @@ class Logins:
         secret = str(uuid.uuid4())
         accessor = str(uuid.uuid4())
         subject = _subject(method, settings, claims)
-        if subject and self._can_store_subject(method):
+        if subject:
             token["subject"] = subject
-        self._node.set_audit_login(accessor, subject if "subject" in token else "")
+        self._node.set_audit_login(accessor, subject)
         made = await self._node.own_write(SetToken(accessor, token, secret=secret, ttl_ms=token_ttl_ms(method)))
         log.info("login", method=method.name, accessor=accessor, subject=subject)
         return {"token": made, "secret": secret}
@@ -325,16 +324,6 @@ class Logins:
         about = {"subject": str(claims.get("sub", ""))[:200], "claims": ",".join(sorted(claims))[:NAMES_CHARS_MAX]}
         self._refusals.warn("a login was refused", key=method.name, method=method.name, reason=reason, **about)
         return Denied(f"Permission denied: {reason}")
-
-    def _can_store_subject(self, method: MethodRow) -> bool:
-        """Return whether all servers that will store the token know its subject. An upgrade must not stop logins."""
-        if method.locality != "global":
-            return self._node.level.in_force >= SUBJECT_LEVEL
-        try:
-            self._node.level.check_replicated("the subject of a login", SUBJECT_LEVEL)
-        except Conflict:
-            return False
-        return True
 
 
 async def _links(rules: BindingRules, why_unknown: str) -> dict[str, tuple[object, ...]]:

@@ -98,7 +98,7 @@ class Migrations:
             return (await self._loaded()).status() if node.tables.migration.rows else _NOT_MIGRATING
 
         await node.barrier("default")
-        if not node.tables.migration.rows:  # the leader may be too old for this method
+        if not node.tables.migration.rows:
             return _NOT_MIGRATING
         if not (can := node.can(caller)).operator_read():
             raise node.refused(caller, can, lambda can: can.operator_read(), "")

@@ -1,8 +1,8 @@
 """Handlers that let a node read its own catalog rows, and take its own instances out of service, without an ACL token.
 
 A node could do the same harm by disconnecting, so this grants it nothing new. It cannot add or change an instance, or
-improve its health. The handlers write ordinary commands, so they also work in a cluster that is held at an older
-feature level, and the health guard, sessions and the timeline treat their writes like any other.
+improve its health. The handlers write ordinary commands, so the health guard, sessions and the timeline treat
+their writes like any other.
 """
 
 from __future__ import annotations

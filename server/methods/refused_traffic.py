@@ -1,7 +1,7 @@
 """Lists what refuses traffic in this datacenter, and the other problems of proxies, for `doctor` and the web UI.
 
 Agents report with their node key, because a proxy whose token is refused cannot write to the catalog. The leader keeps
-the reports in memory. For a node without a report, such as an older agent, the checks in the catalog are used.
+the reports in memory. For a node without a report, as just after an election, the checks in the catalog are used.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ def _of_proxy_checks(tables: Tables, node: str) -> Iterator[_Found]:
 def describes_refusal(problem: str) -> bool:
     """Return whether the text of a proxy's check says that the proxy refuses traffic.
 
-    The wording decides only for a node without a report, because an older agent publishes nothing but this text.
+    The wording decides only for a node without a report, because the catalog has nothing but this text.
     """
     return bool(_REFUSAL.search(problem))
 

@@ -22,7 +22,6 @@ from rostra.server.federation.replication.comparison import (
     listed,
     name_of,
     pairs_between,
-    summary,
 )
 from rostra.server.federation.replication.protocol import Rows
 from rostra.server.methods.restore_revocations import Revocations
@@ -30,10 +29,9 @@ from rostra.server.methods.restore_tokens import token_losses
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import acl_write, handle_stream, method_table
-from rostra.server.state.federation.lineage import LINEAGE_LEVEL, last_replicated_change
+from rostra.server.state.federation.lineage import last_replicated_change
 from rostra.server.state.federation.primary import followed, has_reached_primary, secondaries
 from rostra.server.state.federation.replication import REPLICATED, is_replicated, table_of
-from rostra.server.state.mesh.authority import SetAuthority
 from rostra.server.state.tables import Tables
 from rostra.server.state.transfer.restore import DropStagedState, ReplaceState, StageState, keeps_replicated
 from rostra.wire.archive import STATE_BYTES_MAX
@@ -88,13 +86,11 @@ class Restores:
             "token_loss_count": len(losses),
         }
 
-    async def _restore(
-        self, peer: Peer, args: RestoreRequest, caller: Caller | None, stream: ServedBytes
-    ) -> int | Restored:
+    async def _restore(self, peer: Peer, args: RestoreRequest, caller: Caller | None, stream: ServedBytes) -> Restored:
         """Validate the uploaded dump and stage it in the Raft log. A final entry then replaces the state at once."""
         node = self._node
         reader = self._reader(args, self._secrets)
-        if self._secrets and not {"ca", "acl"} <= set(args["keep"]) and node.level.in_force >= SetAuthority.since:
+        if self._secrets and not {"ca", "acl"} <= set(args["keep"]):
             reader.for_the_log = await self._keys.sealer()
         upload = str(uuid.uuid4())
         saved = await node.read(_SavedRows, once=True)
@@ -115,15 +111,7 @@ class Restores:
             if chunks and not index:
                 with suppress(RostraError):  # otherwise the leader drops it later
                     await node.own_write(DropStagedState(upload), hold_s=2)
-        if "force" in args:
-            return reply
-        if not index:
-            sites = [SiteChanges(*site) for site in reply["sites"]]
-            raise Conflict(
-                f"nothing was restored: in {', '.join(site.datacenter for site in sites)}, the snapshot would"
-                f" {summary(sites[0])}. Use `rostra snapshot restore -force` through an upgraded agent"
-            )
-        return index
+        return reply
 
     def _reader(self, args: RestoreRequest, secrets: Sequence[Secret] | None) -> DumpReader:
         level = self._node.level
@@ -135,12 +123,11 @@ class Restores:
         """Replace the state, unless that needs `force`."""
         node = self._node
         force = args.get("force") is True
-        checks_revocations = "force" in args and args.get("check_revocations") is True and "acl" not in args["keep"]
+        checks_revocations = args.get("check_revocations") is True and "acl" not in args["keep"]
         for _ in range(COMPARISONS_MAX):
             await node.barrier("default")
             comparison = await node.read(partial(_Comparison, node, saved), once=True)
-            has_lineage = node.level.in_force >= LINEAGE_LEVEL
-            compared_at = last_replicated_change(node.tables) if has_lineage else 0
+            compared_at = last_replicated_change(node.tables)
             if comparison.is_guarded and not force:
                 if sites := await comparison.sites():
                     return {"index": 0, "sites": sites}
@@ -151,8 +138,9 @@ class Restores:
                 compared_at = 0
             elif revoked := await comparison.revoked(is_ours=args["cluster_id"] == node.store.cluster_id):
                 return {"index": 0, "sites": [], "revoked": revoked}
-            followers = comparison.secondaries if has_lineage else None
-            if index := await node.own_write(replace(command, compared_at=compared_at, followers=followers)):
+            if index := await node.own_write(
+                replace(command, compared_at=compared_at, followers=comparison.secondaries)
+            ):
                 with suppress(RostraError):
                     await node.at_least(index)
                 sites = await comparison.sites()  # of the replaced tables, which now have every last write

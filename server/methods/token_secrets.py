@@ -67,7 +67,7 @@ class TokenSecrets:
         decrypted, so that the write is retried.
         """
         rows = self._node.tables.token_keys.rows
-        if not rows and (self._is_outvoted or not self._may_create_key()):
+        if not rows and (self._is_outvoted or not self._is_sealing_wanted):
             return ""
         for row in rows.values():
             if row in self._opened:
@@ -107,9 +107,6 @@ class TokenSecrets:
             elif not self._opened and (tables.token_keys.rows or self._is_sealing_wanted):
                 await self._create_key()
 
-    def _may_create_key(self) -> bool:
-        return self._is_sealing_wanted and self._node.level.in_force >= AddTokenKey.since
-
     async def _create_key(self) -> None:
         node = self._node
         await node.barrier("default")  # the previous leader may have created one
@@ -118,8 +115,6 @@ class TokenSecrets:
             return
         if node.tables.token_keys.rows:
             log.warn("no server that can be reached has the key of the sealed token secrets; they cannot be shown")
-        elif not self._may_create_key():
-            raise node.level.too_early('acl.token_secrets = "sealed"', AddTokenKey.since)
         else:
             self._is_outvoted = not await self._others_agree(needs_all=False)
             if self._is_outvoted:

@@ -158,8 +158,6 @@ class MigrationService:
     async def _with_new_access(self, request: StepRequest, token: str) -> Outcome:
         node = self._node
         access = request["consul"]
-        if node.level.in_force < BeginMigration.since:
-            raise node.level.too_early("a live migration", BeginMigration.since)
         if not self._settings.data_dir:
             raise Conflict("a live migration must survive a restart: start the servers with a data_dir, without -dev")
         if (node.tables.links.rows or node.followed) and not node.tables.migration.rows:

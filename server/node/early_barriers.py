@@ -16,8 +16,6 @@ from rostra.server.node.forwarding import Node, Spawn
 from rostra.server.state.store import Store
 from rostra.wire.errors import RostraError
 
-#: The feature level of the verb "applied".
-APPLIED_LEVEL = 7
 #: The pause before each round of requests. Most large commands end sooner, and so cause none.
 ROUND_EVERY_S = 0.01
 ROUND_TIMEOUT_S = 1.0
@@ -80,5 +78,6 @@ class EarlyBarriers:
 
     async def _report_of(self, server_id: str) -> tuple[int | None, list[str]]:
         peer = self._node.peer(server_id)
-        reply: Any = await peer.call("applied", True) if peer and peer.level >= APPLIED_LEVEL else None
-        return reply if isinstance(reply, tuple) else (reply, [])  # an older server ignores the argument
+        # Without the argument, 0.7.0 replies with the index alone.
+        report: tuple[int | None, list[str]] = await peer.call("applied", True) if peer else (None, [])
+        return report

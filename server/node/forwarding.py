@@ -30,7 +30,6 @@ from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import StoreLookups
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, from_wire, overloaded
-from rostra.wire.feature_level import FIRST_LEVEL
 from rostra.wire.methods import Method, Request, RequestOf
 from rostra.wire.progress import postponed
 from rostra.wire.reasons import Reason
@@ -184,7 +183,7 @@ class Forwarder:
 
         async def remotely(leader: RpcClient) -> T:
             async with asyncio.timeout(timeout_s):
-                reply: T = await leader.call("act", method, args, *on_behalf_of(caller, leader))
+                reply: T = await leader.call("act", method, args, on_behalf_of(caller))
             return reply
 
         def give_up(is_unknown: bool) -> RostraError:
@@ -360,13 +359,13 @@ class Write:
         if leader is None or not leader.open:
             self._wait()
             return
-        if self.kind in NEEDS and (needed := NEEDS.level(self.kind, self.args)) > max(leader.level, FIRST_LEVEL):
+        if self.kind in NEEDS and (needed := NEEDS.level(self.kind, self.args)) > leader.level:
             self.set_exception(node.level.too_early(self.kind, needed))  # the leader's version lacks this command
             return
         node.counts["writes_forwarded"] += 1
         self._sent_to = node.leader_id
         arguments = (self.origin, self.kind, self.args, self.actor, self.source)
-        self._call = leader.call("propose", *arguments, *on_behalf_of(self.caller, leader))
+        self._call = leader.call("propose", *arguments, on_behalf_of(self.caller))
         self._call.add_done_callback(self._on_response)
         node.forwarder.hold(self)
 
@@ -467,14 +466,9 @@ class AwaitedWrite(Write):
             self._future.set_exception(error)
 
 
-def on_behalf_of(caller: Caller | None, server: RpcClient) -> tuple[object, ...]:
-    """Return the trailing arguments that identify the original caller in a request that is forwarded to `server`.
-
-    The result is empty if `server` is below feature level 2 and so does not accept the argument.
-    """
-    if server.level < 2:
-        return ()
-    return (None if caller is None else caller.packed(),)
+def on_behalf_of(caller: Caller | None) -> dict[str, str] | None:
+    """Return the last argument of a request to another server, which identifies the original caller."""
+    return None if caller is None else caller.packed()
 
 
 def _abandon(call: asyncio.Future[int]) -> None:

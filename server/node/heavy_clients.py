@@ -1,7 +1,6 @@
 """The clients that have recently caused many large reads, as conditions for `rostra doctor`.
 
-Agents report their own clients, because only they know the route and the address. The server's own queue of large reads
-reports those of older agents.
+Agents report their own clients, because only they know the route and the address.
 """
 
 from __future__ import annotations

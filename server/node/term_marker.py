@@ -18,7 +18,7 @@ class TermMarker:
     def begin(self, raft_term: int, tables: Lookups) -> None:
         """Append the command unless this term has it. Nothing waits, because the log keeps it before later writes."""
         term = raft_term, tables.primary.get("")
-        if term != self._begun and tables.level >= BeginTerm.since:
+        if term != self._begun:
             self._begun = term
             self._append(self, BeginTerm())
 

@@ -32,7 +32,6 @@ from rostra.server.node.watch_rows import Rows, WatchRows
 from rostra.server.state.access.acl import PERMISSIONS_KEY
 from rostra.server.state.engine.evaluation import Evaluation, for_reader
 from rostra.server.state.engine.protocols import Query
-from rostra.server.state.engine.signals import SIGNALS_SINCE
 from rostra.server.state.engine.transaction import CatalogQuery, View
 from rostra.server.state.engine.watch_keys import parent_directories, watch_key_hash
 from rostra.server.state.isolation import PartlyApplied
@@ -317,10 +316,7 @@ class SharedWatch:
     def _follow_neighbourhood(self, prefix: str) -> View:
         """Return the dependencies of an empty listing's watch, for which only nearby writes are signals."""
         view = self._hub.store.view()
-        if view.tables.level < SIGNALS_SINCE:
-            view.reads_prefix(prefix)
-            view.reads_broadly("table:cluster")  # for the feature level
-        elif directory := view.tables.neighbourhood(prefix):
+        if directory := view.tables.neighbourhood(prefix):
             view.reads_broadly("kvdir:" + directory)
             if view.index > self.index:
                 self._signal_key = prefix

@@ -36,7 +36,7 @@ _FIELDS: dict[str, tuple[int, dict[str, type]]] = {
     ),
     # Follower → leader. Neither success nor reset: "heard you", while the disk is still working.
     "next_node_idx": (4, {"term": int, "r": int, "next_node_idx": int, "reset": bool, "success": bool}),
-    # `transfer`: the leader of the term before asked for this election (a later addition: may be absent).
+    # `transfer`: the leader of the term before asked for this election (omitted if false).
     "request_vote": (5, {"term": int, "last_log_index": int, "last_log_term": int, "transfer": bool}),
     "response_vote": (6, {"term": int}),
     # "Would you vote for me in `term`?" Changes nothing at the other side.
@@ -62,7 +62,7 @@ _FIELDS: dict[str, tuple[int, dict[str, type]]] = {
     # The sender gave up leadership because it was slow, and asks not to be offered it for this long.
     "recovering": (15, {"for_ms": int}),
 }
-#: Defaults for trailing fields that older releases do not send.
+#: Trailing fields are not sent if they have these values.
 _DEFAULTS: dict[str, tuple[object, ...]] = {"request_vote": (False,)}
 _BY_NUMBER = {number: (kind, fields) for kind, (number, fields) in _FIELDS.items()}
 

@@ -179,8 +179,7 @@ class Dispatcher:
             proposed = Proposed(served, request_id)
             self._node.append(proposed, origin_in(origin), kind, args, actor, source, caller_of_peer(caller))
         elif verb == "applied":
-            report = self._node.early_barriers.report()
-            served.reply(request_id, report if arguments else report[0])
+            served.reply(request_id, self._node.early_barriers.report())
         elif verb == "index":
             (mode,) = arguments
             self._node.lock_timers.note_barrier(served.peer.node_id)
@@ -323,7 +322,7 @@ class Dispatcher:
     def _fetch(self, served: Served, request_id: int, mode: str, since: int, reads: Sequence[bytes]) -> None:
         def answer() -> object:
             barrier = self._barrier_reply(served, since)
-            return barrier, answer_reads(self._node, reads, self._disabled, served.sends_reasons, served.peer.key_hash)
+            return barrier, answer_reads(self._node, reads, self._disabled, served.peer.key_hash)
 
         async def later() -> object:
             await self._node.wait_for_current_holders()

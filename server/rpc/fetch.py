@@ -35,9 +35,7 @@ def check_reads(reads: object) -> Sequence[bytes]:
     return reads
 
 
-def answer_reads(
-    node: ServerNode, reads: Sequence[bytes], disabled: Container[str], sends_reasons: bool, agent: str
-) -> list[object]:
+def answer_reads(node: ServerNode, reads: Sequence[bytes], disabled: Container[str], agent: str) -> list[object]:
     """Answer as many reads as fit into the time slice, and at least one. Queries in `disabled` are not evaluated."""
     answers: list[object] = []
     until = slices.clock() + SLICE_S
@@ -50,7 +48,7 @@ def answer_reads(
             answer = partial(_answer, node, query, caller, agent, bool(wants_rules))
             answers.append(None if kind in disabled else node.store.try_read(answer))
         except Denied as e:
-            answers.append({"message": e.message, "reason": e.reason.value} if sends_reasons else e.message)
+            answers.append({"message": e.message, "reason": e.reason.value})
         except Exception:  # the verb "read" reports the error to the agent, and logs it if it is a bug
             answers.append(None)
         if slices.clock() > until:

@@ -8,9 +8,8 @@ from functools import partial
 from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.runtime.concurrency.read_queue import ReadQueue, Slot, Usage
+from rostra.runtime.concurrency.read_queue import ReadQueue, Slot
 from rostra.server.node.forwarding import Spawn
-from rostra.server.node.heavy_clients import HeavyClient
 from rostra.server.node.policies import when_compiled
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.outcomes import settle
@@ -24,13 +23,10 @@ SLOTS = 64
 #: More than an agent gives to one of its clients, so that another client with the same token need not wait.
 SLOTS_PER_CLIENT = 4
 WAIT_S = 20.0
-#: From this feature level, agents report their heavy clients themselves.
-_REPORTING_LEVEL = 7
 
 
 class _Client(NamedTuple):
     node: str
-    level: int
     caller: Caller
     query_kind: str
 
@@ -39,12 +35,12 @@ class LargeReads:
     def __init__(self, node: ServerNode, spawn: Spawn) -> None:
         self._node = node
         self._spawn = spawn
-        self._queue: ReadQueue[_Client] = ReadQueue(SLOTS, SLOTS_PER_CLIENT, self._on_heavy)
+        self._queue: ReadQueue[_Client] = ReadQueue(SLOTS, SLOTS_PER_CLIENT)  # agents report their heavy clients
 
     def start(self, query: Query[object], stream: ServedStream, can: Authorizer, caller: Caller) -> None:
         """Send the rows of an authorized query as soon as its client has a slot."""
         peer = stream.served.peer
-        slot = self._queue.enter(_Client(peer.name or self._node.name, peer.level, Caller(caller.token), query.kind))
+        slot = self._queue.enter(_Client(peer.name or self._node.name, Caller(caller.token), query.kind))
         stream.on_over = partial(self._queue.leave, slot)
         if slot.admitted.is_set():
             self._node.watches.subscribe(query, stream, can, once=True, caller=caller)
@@ -64,8 +60,3 @@ class LargeReads:
             may_see = partial(node.check_query, query, slot.client.caller, stream.served.peer.key_hash)
             can = await when_compiled(may_see)
         node.watches.subscribe(query, stream, can, once=True, caller=slot.client.caller)
-
-    def _on_heavy(self, client: _Client, usage: Usage) -> None:
-        if client.level < _REPORTING_LEVEL:
-            token = self._node.who(client.caller) if self._node.tokens else ""
-            self._node.heavy_clients.note(HeavyClient(client.node, "", token, f"query {client.query_kind}"), usage)

@@ -176,7 +176,6 @@ def describe_purge(tables: Tables, command: PurgeVersions, can: Authorizer) -> P
         versions=_listed(command.of_kind, erased),
         copy_count=len(copies),
         copies=_listed(command.of_kind, copies),
-        needs_exact=any(map(command.erases, paced(kept))),
         rewritten=list(rewritten.items()),
     )
 

@@ -22,7 +22,7 @@ from rostra.runtime.observability import conditions
 from rostra.server.node.server_node import ServerNode
 from rostra.server.timeline.archive import BATCH_ROWS, Archive, is_host_error, row_of
 from rostra.wire.errors import Internal, RostraError
-from rostra.wire.methods.timeline import TIMELINE_COPY, TIMELINE_LEVEL
+from rostra.wire.methods.timeline import TIMELINE_COPY
 from rostra.wire.rpc import RpcClient
 
 T = TypeVar("T")
@@ -132,8 +132,7 @@ class Recorder:
                 raise
 
     async def _copy(self, within_s: float) -> None:
-        if self._node.tables.level >= TIMELINE_LEVEL:
-            await asyncio.gather(*(wait_at_most(within_s, self._copy_from(*other)) for other in self._others()))
+        await asyncio.gather(*(wait_at_most(within_s, self._copy_from(*other)) for other in self._others()))
 
     async def _copy_from(self, server: str, client: RpcClient) -> None:
         with suppress(RostraError):  # the next round continues at the cursor

@@ -165,7 +165,7 @@ class Parts:
         )
         self.servers.on_change.append(self.policies.compare)
         self.candidates = Candidates(self._host, self.about)
-        self.clock_monitor = ClockMonitor(node, self._host.directory / "server", self.peers.knock)
+        self.clock_monitor = ClockMonitor(node, self._host.directory / "server")
         self.roster = Roster(
             node,
             serf_port=s.serf_port,

@@ -17,7 +17,7 @@ REMEDY = (
 class Instance(NamedTuple):
     """One process that presents a node's key."""
 
-    id: str = ""  # its random process ID; for an older release, which sends none, its addresses
+    id: str = ""  # its random process ID
     address: str = ""  # the address that it advertises
     source: str = ""  # the address that it connects from, if known
 

@@ -3,8 +3,8 @@
 Agents and servers import the declarations. A server registers a handler for each method (`server/rpc/method.py`).
 
 The types are TypedDicts, so their keys are exactly what is sent. Old and new nodes run side by side, so never rename a
-key, and declare every new key `NotRequired`. Only mypy checks these types, so a handler must validate what a peer
-sends.
+key, and declare a key `NotRequired` for as long as a supported release lacks it. Only mypy checks these types, so a
+handler must validate what a peer sends.
 """
 
 from __future__ import annotations

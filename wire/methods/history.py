@@ -1,7 +1,7 @@
 """RPC methods that undo a write, and that preview the other destructive operations of the history."""
 
 from collections.abc import Sequence
-from typing import NotRequired, TypedDict
+from typing import TypedDict
 
 from rostra.wire.methods import Method, ReadMethod, RowFields
 
@@ -41,9 +41,8 @@ class PurgeReport(TypedDict):
     versions: Sequence[Version]  # the first ones
     copy_count: int
     copies: Sequence[Version]  # the first remaining versions with an equal value
-    needs_exact: bool  # without `is_exact`, the command would erase other versions too
     #: The name and own index of each version that had the requested index only as a ModifyIndex.
-    rewritten: NotRequired[Sequence[tuple[str, int]]]
+    rewritten: Sequence[tuple[str, int]]
 
 
 HISTORY_PREVIEW_PURGE = ReadMethod[PurgeRequest, PurgeReport]("history.preview-purge")

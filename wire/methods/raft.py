@@ -62,7 +62,6 @@ RAFT_MOVED = Method[NewAddress, Done]("raft.moved")
 Checksums = TypedDict("Checksums", {"build": str, "spans": Sequence[tuple[int, int]]})
 #: Exchange the (index, checksum) pairs of recent commands between two servers.
 COMPARE_CHECKSUMS = Method[Checksums, Checksums]("raft.checksums")
-CHECKSUMS_LEVEL = 8
 
 
 class ServerHealth(RaftServer):

@@ -5,8 +5,6 @@ from typing import NotRequired, TypedDict
 
 from rostra.wire.methods import Done, Method, StreamMethod
 
-#: The feature level of these methods.
-TIMELINE_LEVEL = 6
 ENTRIES_MAX = 5000
 HELD_CHANGES_MAX = 64
 

@@ -7,7 +7,7 @@ The response is `[barrier, answers]`. The server evaluates the reads in order, a
 slice ends. It answers at least one, and the agent sends the others again. Each answer is one of these:
 
     nil                  the server did not answer this read: the agent sends it with the verb "read"
-    {message, reason}    the token may not run the query; an agent below feature level 6 gets only the message
+    {message, reason}    the token may not run the query
     [index, watch_keys, rows, hides, requires, rules, rows_index, token_index]
 
 - Each of the `rows` is encoded on its own, as `[key, row]`.
@@ -15,7 +15,7 @@ slice ends. It answers at least one, and the agent sends the others again. Each 
   if ACLs are disabled, or if they hid rows.
 - `rules` is `[grants, default_allow, lists_keys]` of the token. It is nil unless the agent wants them.
 - `token_index` is the index at which the token's permissions last changed. If ACLs filter the query's rows, `index` is
-  the higher of that and `rows_index`. Otherwise `rows_index` is nil. Older servers omit both.
+  the higher of that and `rows_index`. Otherwise `rows_index` is nil.
 """
 
 from __future__ import annotations

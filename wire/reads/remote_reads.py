@@ -14,7 +14,7 @@ result. With the flag MISSING, the datacenter is unreachable and there is no res
 A status with `last_contact_ms` but no `age_ms` means that the other site's server has been without a leader so long.
 
 `site_index` is the highest index of that datacenter that the requester has seen. A server with an older state responds
-only after a leader has confirmed it. Older releases omit and ignore it.
+only after a leader has confirmed it.
 
 Between the servers of one site, the mode LAST_KNOWN asks for the last known result and never crosses the link.
 """

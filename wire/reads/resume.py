@@ -5,8 +5,7 @@ row's key and content. The server computes the initial result as usual, but omit
 Finally it sends the list positions of the marks that match no row of the result, and the agent deletes those rows.
 
 The agent thus has that server's full result, even if the state or the caller's permissions have changed meanwhile.
-Servers keep no history for this, and never reveal a key that the caller may not see. An older server ignores the offer
-and sends everything.
+Servers keep no history for this, and never reveal a key that the caller may not see.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, handle, method_table, operator_and_acl_write, text_in
 from rostra.server.settings import ServerSettings
 from rostra.server.state.engine.lookups import Lookups
-from rostra.server.state.federation.link import ACCEPTED, ACTIVE, CONFLICT, FAILING, WAITING, SetLink
+from rostra.server.state.federation.link import ACCEPTED, ACTIVE, CONFLICT, FAILING, WAITING
 from rostra.server.state.federation.link_admission import (
     BY_TOKEN,
     BY_WAN,
@@ -137,13 +137,11 @@ class Linking:
         return {"name": node.name, "cluster": node.cluster_id, "datacenter": node.datacenter}
 
     async def ready(self) -> Lookups:
-        """Return the current state. Raises NoLeader, or Conflict if the cluster's feature level has no links."""
+        """Return the current state. Raises NoLeader."""
         node = self._node
         await node.barrier("default")
         if node.tables.cluster.get("") is None:
             raise NoLeader
-        if node.tables.level < SetLink.since:
-            raise node.level.too_early(f"a link of {node.datacenter}", SetLink.since)
         return node.tables
 
     # -- link tokens ------------------------------------------------------------------------------------------------
@@ -340,7 +338,7 @@ class Linking:
             state = await admit_link(self._node, command)
             await self._node.barrier("default")
             tables = self._node.tables
-            if command.is_accepted and tables.level >= AdoptLink.since and is_introduced(tables, command.name):
+            if command.is_accepted and is_introduced(tables, command.name):
                 await self._node.own_write(AdoptLink(command.name))
             return state
 

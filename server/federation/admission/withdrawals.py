@@ -15,7 +15,7 @@ from rostra.server.federation.link.ending import withdraw
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.federation.link import ACTIVE, LinkRow
 from rostra.server.state.federation.link_admission import is_by_wan
-from rostra.server.state.federation.link_withdrawal import ENDED_MAX, WITHDRAWAL_LEVEL, sponsor_of, sponsored_by
+from rostra.server.state.federation.link_withdrawal import ENDED_MAX, sponsor_of, sponsored_by
 from rostra.server.state.federation.primary import followed
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.links import RemovalEffects
@@ -64,8 +64,6 @@ class Withdrawals:
 
     async def apply(self) -> None:
         """Withdraw the links that are due. Call this on the leader, and again while any is due."""
-        if self._node.tables.level < WITHDRAWAL_LEVEL:
-            return
         for row, sponsor in self.due():
             with suppress(RostraError):
                 await withdraw(self._node, row, sponsor)
@@ -80,7 +78,7 @@ class Withdrawals:
         for other in sponsored_by(tables, name):
             link = f"The link to {other}, which was introduced,"
             remedy = f"run `rostra link remove {shell_words(other)}`"
-            if row.is_datacenter and min(row.level, tables.links.rows[other].level) >= WITHDRAWAL_LEVEL:
+            if row.is_datacenter:
                 effects["removed"].append(
                     f"{link} is removed once {name} is told. If {name} is lost, it stays; to remove it, {remedy}."
                 )
@@ -108,12 +106,7 @@ class Withdrawals:
         elif sponsors[row.name] != self._node.datacenter:
             effects["remaining"].append(f"{link} does not depend on this one, and remains; {remedy}.")
             return
-        if tables.level < WITHDRAWAL_LEVEL:
-            cause = "not all servers here are upgraded, or they have max_feature_level"
-            effects["remaining"].append(f"{link} remains, because {cause}; {remedy}.")
-        elif other.level < WITHDRAWAL_LEVEL:
-            effects["remaining"].append(f"{link} may remain until {other.name} is upgraded; {remedy}.")
-        elif not is_reachable:
+        if not is_reachable:
             effects["remaining"].append(f"{link} may remain until {other.name} is reachable again; {remedy}.")
         else:
             effects["removed"].append(f"{link} is removed with it.")

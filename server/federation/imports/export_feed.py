@@ -40,7 +40,6 @@ from rostra.server.state.federation.imported import (
     Place,
     tag_count,
 )
-from rostra.server.state.federation.outdated_nodes import is_outdated, mesh_instances_on
 from rostra.server.state.mesh.config_entry import ROUTING_KINDS, ChainEntries, find_entry
 from rostra.server.state.mesh.gateway import GatewayInstances
 from rostra.server.state.tables import Tables
@@ -121,7 +120,7 @@ class ExportFeed:
         self._error: RostraError | None = None  # set once a change may have been missed
         self._listeners = [
             _Listener(node, partial(self._note_invalidation, changed), self._fail)
-            for changed in (self._instance_changed, self._entry_changed, self._member_changed)
+            for changed in (self._instance_changed, self._entry_changed)
         ]
         self._listeners.append(_Listener(node, self._exports_changed, self._fail))
 
@@ -131,8 +130,7 @@ class ExportFeed:
         return len(self._left_out) + len(self._incomplete)
 
     async def start(self) -> None:
-        instances, entries, members, exports = self._listeners
-        members.listen(["table:cluster"])
+        instances, entries, exports = self._listeners
         exports.listen([WATCH_KEY])
         instances.listen(["table:services"])
         entries.listen(f"table:{kind}" for kind in ROUTING_KINDS)
@@ -230,14 +228,6 @@ class ExportFeed:
         name = (mesh_destination(row) if row.kind else row.name).lower()
         if self._exported.is_all and name and name not in self._needs:
             self._touch_service(name)
-
-    def _member_changed(self, tables: Tables, name: str | None) -> None:
-        """Evaluate a node's instances in the mesh again, because its agent may run another version now."""
-        for row in mesh_instances_on(tables, name or ""):
-            destination = mesh_destination(row).lower()  # a terminating gateway has none, and may serve any service
-            for key in [(CONNECT, destination)] if destination else self._topics:
-                if key[0] == CONNECT and key in self._topics:
-                    self._touch_rows(key, (row.node, row.id))
 
     def _touch_service(self, name: str) -> None:
         self._dirty_services.add(name)
@@ -366,7 +356,7 @@ class ExportFeed:
         return entries_read(name, find, datacenter)
 
     def _encoded(self, part: str, row: Any) -> bytes | None:
-        if row is None or (part == CONNECT and is_outdated(self._node.tables.members.get(row[0].name))):
+        if row is None:
             return None
         return entry_data(row.entry, self._node.datacenter) if part == CHAIN else instance_data(part, row)
 

@@ -62,7 +62,7 @@ def instance_data(part: str, instance: Instance) -> bytes | None:
 def entry_data(entry: Json, datacenter: str) -> bytes:
     """Encode an entry of a discovery chain as `ImportedRow.data`."""
     entry = local_entry(entry, datacenter)
-    if entry.pop(CLOSE_STALE, False):  # a peer below feature level 8 refuses the field, but ignores `Meta`
+    if entry.pop(CLOSE_STALE, False):  # importers read it from `Meta`
         entry["Meta"] = {CLOSE_STALE: "true"}
     return pack(entry)
 

@@ -161,8 +161,6 @@ def _quota(arguments: Sequence[Any]) -> Quota:
     match arguments:
         case ((int(services), int(rows), int(size_bytes), int(tags), *_), *_):
             return Quota(*map(min, (services, rows, size_bytes, tags), Quota()))
-        case ((int(services), int(rows), int(size_bytes), *_), *_):  # from an older importer
-            return Quota(*map(min, (services, rows, size_bytes), Quota()))
     raise BadRequest("a stream of imports needs a quota")
 
 

@@ -22,7 +22,6 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.state.engine.protocols import Command
 from rostra.server.state.federation.imported import ClaimImports, SetImportStatus, StoreImports, is_claimed
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, TooLarge
-from rostra.wire.reasons import Reason
 from rostra.wire.rpc import ByteStream, Lost
 from rostra.wire.values.text import printable
 
@@ -90,8 +89,6 @@ class LinkImporter:
                 await self._import()
             except (BadRequest, Denied, TooLarge) as e:
                 problem = f"imports from {site} have stopped: {printable(e.message)}"
-                if e.reason is Reason.UNKNOWN_AT_SITE:
-                    problem = f"{site} cannot export services: upgrade its servers"
             except Lost:
                 is_stopped = False
                 problem = f"there is no connection to {site}"

@@ -7,7 +7,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.federation.link import TERMINATED, LinkRow, SetLink
 from rostra.server.state.federation.link_admission import REMOVED
-from rostra.server.state.federation.link_withdrawal import WITHDRAWAL_LEVEL, TerminateLink, WithdrawLink, sponsored_by
+from rostra.server.state.federation.link_withdrawal import TerminateLink, WithdrawLink, sponsored_by
 from rostra.wire.values.shell import shell_words
 
 log = get("link")
@@ -35,8 +35,7 @@ async def withdraw(node: ServerNode, row: LinkRow, told_by: str) -> bool:
 
 async def record_ending(node: ServerNode, row: LinkRow, ending: str) -> None:
     """Record that the other site no longer has the link, unless it was made again since `row`. Raises RostraError."""
-    can_withdraw = node.tables.level >= WITHDRAWAL_LEVEL
-    if ending == WITHDRAWN and (not can_withdraw or await withdraw(node, row, row.name)):
+    if ending == WITHDRAWN and await withdraw(node, row, row.name):
         return
     reason = f"{row.name} has removed the link; run `rostra link remove {shell_words(row.name)}`, or link again"
     if row.is_peer:
@@ -45,7 +44,7 @@ async def record_ending(node: ServerNode, row: LinkRow, ending: str) -> None:
             " again"
         )
     command: SetLink | TerminateLink
-    if ending == REMOVED and can_withdraw and not row.is_peer:
+    if ending == REMOVED and not row.is_peer:
         command = TerminateLink(row.name, row.create_index, reason)
         withdrawn = sponsored_by(node.tables, row.name)
     else:

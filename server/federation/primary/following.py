@@ -21,7 +21,6 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import handle, method_table, operator_and_acl_write, text_in
 from rostra.server.state.access.acl import TokenRow
 from rostra.server.state.access.workload_tokens import (
-    WITH_POLICIES_LEVEL,
     LocalizeTokens,
     agent_node,
     is_workload_token,
@@ -97,7 +96,7 @@ class Follows:
         if kept:
             async for part in in_slices(kept):
                 accessors = tuple((one, local_accessor(one)) for one in part)
-                await node.own_write(LocalizeTokens(accessors, node.level.in_force >= WITH_POLICIES_LEVEL))
+                await node.own_write(LocalizeTokens(accessors, with_policies=True))
             await node.barrier("default")
             other = await self._compare(name)
         await self._accept(other)
@@ -145,18 +144,15 @@ class Follows:
         """
         node = self._node
         tables = node.tables
-        if node.level.in_force < LocalizeTokens.since:
-            return None
         is_known_there = any(other.batch.changes.get(("hash_keys", row.key)) for row in tables.acl.rows.values())
         if not (own_secondaries or tables.hash_keys.rows or is_known_there):
             return is_workload_token
         index = unshared_since_rebuild(stored_lineage(tables), other.batch.lineage)
         if index is None or followed(tables):
             return None
-        with_policies = node.level.in_force >= WITH_POLICIES_LEVEL  # a rebuild gives its agent the previous policies
+        # A rebuild gives its agent's token the previous policies.
         return lambda token: (
-            token.create_index > index
-            and (is_workload_token(token) or (with_policies and bool(agent_node(token, node.datacenter))))
+            token.create_index > index and (is_workload_token(token) or bool(agent_node(token, node.datacenter)))
         )
 
     def _needs_force(self, other: OtherCopy) -> bool:
@@ -175,7 +171,7 @@ class Follows:
 
     async def _accept(self, other: OtherCopy) -> None:
         position = other.batch.lineage.position
-        if position is not None and self._node.level.in_force >= AcceptPosition.since:
+        if position is not None:
             await self._node.own_write(AcceptPosition(position, other.own.buckets.digest()))
 
     async def _has_changed_since(self, other: OtherCopy, change: ChangePrimary) -> bool:

@@ -20,7 +20,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer, index_in
 from rostra.server.rpc.method import handle, method_table, operator_and_acl_write, text_in
 from rostra.server.state.engine.effects import Effects, HandoverChanged, may_include
-from rostra.server.state.federation.lineage import LINEAGE_LEVEL, Span, as_writer, discarded
+from rostra.server.state.federation.lineage import Span, as_writer, discarded
 from rostra.server.state.federation.link import REPLICATION, TERMINATED
 from rostra.server.state.federation.primary import PrimaryRow, other_members
 from rostra.server.state.federation.promotion import ChangePrimary, HandOver, ResumeWrites, SuspendWrites
@@ -158,8 +158,7 @@ class Promotions:
                 if await self._replication.catch_up_leader():
                     status = await self._status()
                     index = status["index"]
-                    if node.level.in_force >= ConfirmCopy.since:
-                        await node.own_write(ConfirmCopy(as_writer(own), index, status["success_ms"]))
+                    await node.own_write(ConfirmCopy(as_writer(own), index, status["success_ms"]))
                     asked: HandoverRequest = {"federation_id": own.federation_id, "epoch": own.epoch, "index": index}
                     if await self._outbound.call(primary, PRIMARY_HAND_OVER, asked, caller) is True:
                         break
@@ -314,7 +313,7 @@ class Survey:
         try:
             async with asyncio.timeout(ASK_S):
                 there = await self._outbound.call(name, PRIMARY_POSITION, {}, self._caller)
-                stays = there["stays"] if "stays" in there else await self._is_replicating(name)
+            stays = there["stays"]
             if index_in(there["epoch"]) > here["epoch"]:
                 return f"{name} already recognizes a newer primary; see `rostra link status {shell_words(name)}`"
             is_later = there["primary"] == here["primary"] and index_in(there["index"]) > here["index"]
@@ -335,14 +334,8 @@ class Survey:
             return f"{name} has newer data, and switches to this datacenter; to keep that data, promote {name} instead"
         return f"{name} switches to this datacenter"
 
-    async def _is_replicating(self, name: str) -> bool:
-        """Ask a site below feature level 6, which would switch even if its primary works."""
-        status = await self._outbound.call(name, REPLICATION_STATUS, {}, self._caller)
-        return status["is_running"] is True
-
     async def _compare(self, name: str) -> OtherCopy | None:
-        if self._node.level.in_force >= LINEAGE_LEVEL:
-            with suppress(RostraError, TimeoutError):
-                async with asyncio.timeout(COMPARE_S):
-                    return await self._replication.compare(name, any_role=True)
+        with suppress(RostraError, TimeoutError):
+            async with asyncio.timeout(COMPARE_S):
+                return await self._replication.compare(name, any_role=True)
         return None

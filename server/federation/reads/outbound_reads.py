@@ -34,7 +34,7 @@ from rostra.server.rpc.arguments import index_in
 from rostra.server.state.engine.protocols import Query
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, NotFound, RostraError, Timeout
-from rostra.wire.progress import EARLY_PROGRESS_LEVEL, Progress, next_chunk
+from rostra.wire.progress import Progress, next_chunk
 from rostra.wire.reads.remote_reads import LAST_KNOWN, MODES, STATUS, UNCHANGED, VALIDATOR_BYTES, Status, read_status
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import END, HIDES, Lost, RpcClient, Served, ServedStream
@@ -105,7 +105,7 @@ class OutboundReads:
             status = self._aged(result, "")
         else:
             peer = stream.served.peer
-            with closing(Progress(stream, lambda: peer.level >= EARLY_PROGRESS_LEVEL)):
+            with closing(Progress(stream)):
                 result, status = await self._join(asked, mode, may_hand_off=peer.role != "server")
             self._queries.check(caller, asked.is_known)  # this site may have blocked the token meanwhile
             if status.age_ms is not None:

@@ -9,12 +9,12 @@ from rostra.server.federation.replication.comparison import summary
 from rostra.server.federation.replication.other_copy import OtherCopy
 from rostra.server.federation.replication.protocol import Ahead, Stopped
 from rostra.server.node.server_node import ServerNode
-from rostra.server.state.federation.lineage import LINEAGE_LEVEL, Lineage, LineageRow, MarkForked, stored_lineage
+from rostra.server.state.federation.lineage import Lineage, LineageRow, MarkForked, stored_lineage
 from rostra.wire.errors import NoLeader
 from rostra.wire.values.shell import shell_words
 
 
-async def check_consent(node: ServerNode, other: OtherCopy, *, has_lineage: bool) -> None:
+async def check_consent(node: ServerNode, other: OtherCopy) -> None:
     """Raise Stopped unless the primary's data, `other`, may replace this site's."""
     name = other.site
     recorded = node.tables.primary.get("")
@@ -33,9 +33,9 @@ async def check_consent(node: ServerNode, other: OtherCopy, *, has_lineage: bool
     if not recorded.federation_id and any(own is not None for own, _ in other.differences):
         raise await has_newer_data(other)
     row = stored_lineage(node.tables)
-    if node.level.in_force < LINEAGE_LEVEL or not other.lacks_own_changes or _is_accepted(row, other):
+    if not other.lacks_own_changes or _is_accepted(row, other):
         return
-    if row.position is not None and not row.is_forked and (other.has_lost_log or not has_lineage):
+    if row.position is not None and not row.is_forked and other.has_lost_log:
         await node.own_write(MarkForked(row.position), hold_s=2)  # the primary's later writes would hide the evidence
     raise await has_newer_data(other)
 

@@ -79,7 +79,7 @@ class OtherCopy(Struct, frozen=True):
         """True if the primary went back without beginning a span, as with an older disk image or a quorum recovery.
 
         Every real change has a higher index than the last state that this site has stored. Later writes at the primary
-        can hide this sign; from feature level 8, the terms of the lineage show the loss regardless.
+        can hide this sign; the terms of the lineage show the loss regardless.
         """
         own = self.own.lineage
         other = self.batch.lineage

@@ -3,13 +3,13 @@
 The secondary opens a byte stream with `("dc", primary, "replicate", digests, is_preview)`. A row's key assigns it to a
 *bucket*, and `digests` has a hash of each of the secondary's buckets. The primary then sends msgpack arrays:
 
-    ["hello", federation ID, epoch, feature level, differing]   once; `differing` has one byte per bucket
-    ["rows", changes]                                           part of a batch, as `pack_change` encodes it
-    ["end", index, request]                                     the end of a batch, which may be empty
+    ["hello", federation ID, epoch, feature level, differing, the sender's primary, its `Lineage` as a map]
+    ["rows", changes]                         part of a batch, as `pack_change` encodes it
+    ["end", index, request, changed, terms]   the end of a batch, which may be empty
 
-From feature level 6, "hello" also has the sender's primary and its `Lineage` as a map, and "end" has the index of the
-primary's last change. A preview with a third argument, the caller's `membership_proofs`, is served by secondaries too.
-From level 8, "end" then has the terms of the lineage, unless they are those of the previous batch.
+"hello" is sent once, and `differing` has one byte per bucket. `changed` is the index of the primary's last change.
+`terms` are those of the lineage, and are omitted if they are those of the previous batch. A preview with a third
+argument, the caller's `membership_proofs`, is served by secondaries too.
 
 The first batch has all rows of the differing buckets, so the secondary deletes its other rows in them. Later batches
 have only the changed rows. An empty batch is sent every HEARTBEAT_S.

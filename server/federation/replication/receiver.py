@@ -33,8 +33,6 @@ from rostra.wire.rpc import ByteStream
 INLINE_BYTES_MAX = 2048
 _ID_CHARS_MAX = 64
 _LINEAGE_BYTES_MAX = 128 << 10
-#: A rebuild raises the index by at least this much. That is the only sign of one at a primary without a lineage.
-REBUILD_GAP = 10**9
 
 
 class Batch(NamedTuple):
@@ -53,7 +51,7 @@ class Receiver:
         self._tables = tables
         self._messages = Messages(datacenter, stream.next, ROW_BYTES_MAX + CHUNK_BYTES, self._malformed)
         self._level = self._index = 0
-        self._lineage: Lineage | None = None  # as of the first batch, with the latest terms
+        self._lineage = Lineage(None, ())  # as of the first batch, with the latest terms
         self.site = datacenter
         #: What the other site says of itself. Complete once `first_batch` has returned.
         self.primary = PrimaryRow(datacenter)
@@ -61,7 +59,7 @@ class Receiver:
     async def first_batch(self, own: Buckets) -> Batch:
         """Return the differences between the primary's rows and `own`, whose digests opened the stream."""
         match await self._messages.next(SILENCE_S):
-            case ("hello", str(federation_id), int(epoch), int(level), bytes(differing), *more) if (
+            case ("hello", str(federation_id), int(epoch), int(level), bytes(differing), primary, lineage, *_) if (
                 0 < len(federation_id) <= _ID_CHARS_MAX
                 and federation_id.isprintable()
                 and type(epoch) is int
@@ -70,8 +68,7 @@ class Receiver:
             ):
                 self.primary = PrimaryRow(self.primary.datacenter, federation_id, epoch)
                 self._level = level
-                if more:
-                    self._read_lineage(*more)
+                self._read_lineage(primary, lineage)
             case _:
                 raise self._malformed("its first message is not a valid hello")
         batch = await self.next_batch()
@@ -101,12 +98,7 @@ class Receiver:
                 case _:
                     raise self._malformed("a message is unknown or invalid")
 
-    @property
-    def has_lineage(self) -> bool:
-        """False if the other site is below feature level 6, so that the lineage of its batches is estimated."""
-        return self._lineage is not None
-
-    def _read_lineage(self, primary: object, fields: object = None, *_: object) -> None:
+    def _read_lineage(self, primary: object, fields: object) -> None:
         try:
             lineage = decode_row(Lineage, fields, "lineage")
         except BadRequest:
@@ -120,8 +112,6 @@ class Receiver:
 
     def _lineage_at(self, index: int, changed: object = None, terms: object = None, *_: object) -> Lineage:
         primary = as_writer(self.primary)
-        if self._lineage is None:
-            return Lineage((primary, index), ((primary, max(0, index - REBUILD_GAP), index, None),))
         if terms is not None:
             self._lineage = self._lineage._replace(terms=self._read_terms(terms))
         if self.primary.datacenter != self.site:

@@ -40,7 +40,7 @@ from rostra.server.node.server_node import ServerNode
 from rostra.server.settings import ServerSettings
 from rostra.server.state.access.acl import ANONYMOUS
 from rostra.server.state.federation.independence import ForgetPrimary
-from rostra.server.state.federation.lineage import LINEAGE_LEVEL, TERMS_LEVEL, Span, as_writer, stored_lineage
+from rostra.server.state.federation.lineage import Span, as_writer, stored_lineage
 from rostra.server.state.federation.link import ACCEPTED
 from rostra.server.state.federation.primary import PrimaryRow, SetPrimary, followed, has_reached_primary
 from rostra.server.state.federation.replication import (
@@ -234,10 +234,10 @@ class Secondary:
         node = self._node
         await node.barrier("default")
         if has_reached_primary(node.tables):
-            await node.level.raise_it()  # so that the first stream after an upgrade compares lineages
+            await node.level.raise_it()  # data from before lineages gets its own with the raise
             return
         is_wanted = node.followed and self._settings.primary_datacenter not in ("", node.datacenter)
-        if followed(node.tables) and not is_wanted and node.level.in_force >= ForgetPrimary.since:
+        if followed(node.tables) and not is_wanted:
             await node.own_write(ForgetPrimary(), hold_s=2)
         if node.named_primary and not node.followed:
             raise still_independent(node.named_primary)
@@ -247,8 +247,6 @@ class Secondary:
     async def _record_primary(self) -> None:
         node = self._node
         name = self._settings.primary_datacenter
-        if node.level.in_force < SetPrimary.since:
-            raise NoLeader(node.level.too_early("primary_datacenter", SetPrimary.since).message)
         if name != node.datacenter:
             self._check_linked(name)
         row = PrimaryRow(name, node.store.cluster_id, 1) if name == node.datacenter else PrimaryRow(name)
@@ -297,7 +295,7 @@ class Secondary:
             self._open = None
             reporting.cancel()
             stream.close()
-            if self._is_running and is_valid() and node.level.in_force >= ConfirmCopy.since:
+            if self._is_running and is_valid():
                 self._unrecorded = ConfirmCopy(as_writer(receiver.primary), self._index, self.status()["success_ms"])
 
     async def _record_confirmation(self) -> None:
@@ -316,9 +314,7 @@ class Secondary:
             other = await OtherCopy.read(receiver, own, self._node.wall_ms())
         except (BadRequest, Conflict, Denied) as e:
             raise Stopped(f"{receiver.site} refuses replication: {printable(e.message)}") from None
-        await check_consent(self._node, other, has_lineage=receiver.has_lineage)
-        if self._node.level.in_force < LINEAGE_LEVEL:
-            return other.batch, True
+        await check_consent(self._node, other)
         is_later = other.continues_own_span and own.lineage.spans[-1][2] <= other.batch.primary_index
         is_forked = own.lineage.is_forked or other.batch.lineage.lacks_last_change_of(own.lineage)
         return other.batch, is_later and not is_forked and not other.has_lost_log
@@ -333,7 +329,7 @@ class Secondary:
         is_recorded = is_continued and row.primary == primary and row.primary_index and lineage.accepted is None
         # Changes that cancel out while this site is away, as when a token is created and deleted, still move it on.
         has_moved = not self._is_running and lineage.position not in (None, batch.lineage.position)
-        has_new_terms = node.level.in_force >= TERMS_LEVEL and lineage.terms != batch.lineage.terms
+        has_new_terms = lineage.terms != batch.lineage.terms
         if not steps.is_empty or not is_recorded or has_moved or has_new_terms:
             stream_id, self._stream_id = self._stream_id, ""  # after an error, a command may still be in flight
             await self._propose(stream_id, primary, steps, batch, lineage.spans if is_continued else ())
@@ -361,10 +357,9 @@ class Secondary:
         async def apply(changes: bytes, *, staged: int = 0, index: int = 0) -> None:
             command = ApplyReplicated(stream_id, primary.federation_id, primary.epoch, changes, staged, index)
             position, spans, _, terms = batch.lineage
-            if position is not None and self._node.level.in_force >= LINEAGE_LEVEL:
+            if position is not None:
                 command = replace(command, changed=position[1], spans=spans if index else spans_meanwhile)
-            if self._node.level.in_force >= TERMS_LEVEL:
-                command = replace(command, terms=terms)
+            command = replace(command, terms=terms)
             await self._node.own_write(command)
 
         index = batch.primary_index

@@ -38,7 +38,7 @@ from rostra.server.state.access.acl import AclRow, HashKeyRow
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.resource import Pair
 from rostra.server.state.engine.transaction import Key, watch_key_index
-from rostra.server.state.federation.lineage import LINEAGE_LEVEL, Term, lineage_of
+from rostra.server.state.federation.lineage import Term, lineage_of
 from rostra.server.state.federation.link import ACCEPTED, CONFLICT, REPLICATION
 from rostra.server.state.federation.primary import PrimaryRow, SetPrimary, followed, has_reached_primary
 from rostra.server.state.federation.replication import REPLICATED, is_replicated, table_of
@@ -124,8 +124,7 @@ class Source:
         link = node.tables.links.get(secondary)
         if link is None or link.state not in ACCEPTED or REPLICATION not in link.grants:
             raise Denied(f"datacenter {node.datacenter} has not granted `{REPLICATION}` to {secondary}")
-        is_comparable = has_reached_primary(node.tables) and node.tables.level >= LINEAGE_LEVEL
-        if is_comparable and is_member(node.tables, link.cluster_id, proofs):
+        if has_reached_primary(node.tables) and is_member(node.tables, link.cluster_id, proofs):
             return
         if node.followed == secondary and has_reached_primary(node.tables):  # briefly, during a handover
             raise NoLeader(
@@ -182,13 +181,12 @@ class Source:
         rows = await self._node.read(everything)
         self._check(stream.secondary, stream.is_preview, stream.proofs)
         lineage = lineage_of(tables, self._node.store.index)._asdict()
-        del lineage["terms"]  # older releases refuse an unknown field
-        more = (primary.datacenter, lineage) if tables.level >= LINEAGE_LEVEL else ()
+        del lineage["terms"]  # "end" has them
         end = self._end_of_batch(stream, 0)
         buckets = await Buckets.of(rows, len(digests) // DIGEST_BYTES)
         differing = buckets.differing(digests)
         await stream.bytes.send_bytes(
-            pack(("hello", primary.federation_id, primary.epoch, tables.level, differing, *more))
+            pack(("hello", primary.federation_id, primary.epoch, tables.level, differing, primary.datacenter, lineage))
         )
         await send_batch(stream.bytes, chunks(buckets.rows_in(differing)), end)
 
@@ -196,7 +194,7 @@ class Source:
         store = self._node.store
         position, _, _, terms = lineage_of(store.tables, store.index)
         message: list[object] = ["end", store.index, request]
-        if position is not None and store.tables.level >= LINEAGE_LEVEL:
+        if position is not None:
             message.append(position[1])
             if terms != stream.terms:
                 message.append(terms)

@@ -16,20 +16,19 @@ import msgpack
 from rostra.acl import templates
 from rostra.acl.intention import precedence
 from rostra.acl.rules import read_rules
-from rostra.mesh.entries import INTENTIONS, decode, field_of_level_8, field_of_level_12, lines
+from rostra.mesh.entries import INTENTIONS, decode, field_of_level_12, lines
 from rostra.mesh.fields import Json
-from rostra.mesh.jwt_requirements import WORD_LEVEL, newer_field
 from rostra.runtime.parsing.hcl import parse_entries
 from rostra.server.federation.replication.protocol import CHUNK_ROWS, Stopped
 from rostra.server.state.access.acl import (
     ANONYMOUS,
     LINKS_MAX,
+    RULES_BYTES_MAX,
     TEXT_CHARS_MAX,
     HashKeyRow,
     PolicyRow,
     RoleRow,
     TokenRow,
-    rules_chars_max,
 )
 from rostra.server.state.engine.normalize import canonical
 from rostra.server.state.engine.rows import ConfigEntryRow, IntentionRow
@@ -116,16 +115,11 @@ def _row(name: str, key: Any, fields: Any, level: int, is_from_newer: bool) -> o
     for field, value in fields.items():
         require(type(value) is not int or field == "drain_ms" or 0 <= value <= NUMBER_MAX, f"{field} is out of range")
     if isinstance(row, PolicyRow):
-        require(len(row.rules) <= rules_chars_max(level), "its rules are too long")
-    if isinstance(row, ConfigEntryRow):
-        for since, field_of in ((8, field_of_level_8), (12, field_of_level_12)):
-            newer = field_of(row.entry) if level < since else ""
-            require(not newer, f"its field {newer} needs feature level {since}")
+        require(len(row.rules) <= RULES_BYTES_MAX, "its rules are too long")
+    if isinstance(row, ConfigEntryRow) and level < 12:
+        newer = field_of_level_12(row.entry)
+        require(not newer, f"its field {newer} needs feature level 12")
     own_key, row = _checked(row, is_from_newer)
-    if isinstance(row, ConfigEntryRow | IntentionRow) and level < WORD_LEVEL:
-        rules = row.entry if isinstance(row, ConfigEntryRow) else {"Permissions": row.permissions, "JWT": row.jwt}
-        newer = newer_field(rules)
-        require(not newer, f"its field {newer} needs feature level {WORD_LEVEL}")
     require(key == own_key, "it has another key")
     return row
 

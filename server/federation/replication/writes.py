@@ -2,8 +2,8 @@
 
 A write keeps its client ID and sequence number, so the primary applies it once. The primary authorizes it.
 Deduplication depends on the route, so a site that is no longer the primary refuses such a write instead of passing it
-on. Once the secondary knows the new primary, it redirects the agent (`wire/primary_redirect.py`). For an older agent,
-it sends the write to the new primary itself.
+on. Once the secondary knows the new primary, it redirects the agent (`wire/primary_redirect.py`). If the caller names
+no primary, it sends the write to the new one itself.
 """
 
 from __future__ import annotations

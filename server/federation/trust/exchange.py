@@ -26,9 +26,7 @@ from rostra.server.rpc.method import by_node_key, handle, method_table
 from rostra.server.state.engine.effects import Effects, LinkChanged, may_include
 from rostra.server.state.engine.rows import MemberRow
 from rostra.server.state.federation.link import ACCEPTED, LINKS_MAX, LinkRow
-from rostra.server.state.federation.outdated_nodes import is_outdated
 from rostra.server.state.federation.site_trust import (
-    INTERMEDIATES_LEVEL,
     NodeSiteRootsRow,
     ReportSiteRoots,
     SetSiteReport,
@@ -160,8 +158,7 @@ class TrustExchange:
             return _taken(link.name, bundle.trust_domain, owner or "")
         if old is not None and old.trust_domain != bundle.trust_domain:
             return _not_pinned(link.name, bundle.trust_domain, old.trust_domain)
-        intermediates = bundle.intermediates if node.tables.level >= INTERMEDIATES_LEVEL else ()
-        wanted = bundle.trust_domain, bundle.roots, bundle.our_name_there, intermediates
+        wanted = bundle.trust_domain, bundle.roots, bundle.our_name_there, bundle.intermediates
         stored = (old.trust_domain, old.roots, old.our_name_there, old.intermediates) if old is not None else None
         is_due = stored != wanted and site.bundles.take(node.clock())
         if is_due and await node.own_write(SetSiteTrust(link.name, link.cluster_id, *wanted), hold_s=2):
@@ -237,7 +234,7 @@ def confirmed(
     behind = []
     for member in members:
         report = reports.get(member.name) or NodeSiteRootsRow(member.name)
-        if member.status == "left" or is_outdated(member) or roots.issubset(report.trusts):
+        if member.status == "left" or roots.issubset(report.trusts):
             continue
         trusted.intersection_update(report.trusts)
         if member.status != "alive":

@@ -36,7 +36,7 @@ class TrustCard(TypedDict):
     index: int  # when the CA last changed
     trust_domain: str
     roots: list[str]
-    intermediates: list[str]  # earlier releases omit this
+    intermediates: list[str]
     your_name: str  # the name of this site's link to the receiver
     has_bundle: bool  # this site stores a bundle of the receiver
     trusts: tuple[str, ...]  # the fingerprints of the receiver's roots that all proxies of this site trust

@@ -61,9 +61,9 @@ HIDDEN = "<hidden>"
 TOKEN_KEY = "token-key:"  # noqa: S105
 #: How many sealed secrets an agent may ask for in one request.
 SECRETS_AT_ONCE_MAX = 1000
-#: The size limit of a policy's rules, as of a KV value. Below LARGE_RULES_LEVEL, it is SMALL_RULES_CHARS_MAX.
+#: The size limit of a policy's rules, as of a KV value.
 RULES_BYTES_MAX = 512 << 10
-LARGE_RULES_LEVEL = 7
+#: The limit below `replay_rules.LARGE_POLICIES`.
 SMALL_RULES_CHARS_MAX = 65_536
 TEXT_CHARS_MAX = 1024
 LINKS_MAX = 256
@@ -238,8 +238,7 @@ class SetPolicy(Struct, AclCommand, frozen=True):
     """Create or replace a policy. `policy` has the fields of PolicyRow by name, without id and indexes.
 
     `id` is generated before the command enters the Raft log. If `exists` is set, the policy must exist and is replaced.
-    `needs_new_parser` marks rules that servers of feature level 3 would parse differently, possibly missing a deny.
-    `apply` ignores that flag: setting it only makes the command require feature level 4.
+    `needs_new_parser` has no effect. Stored entries have it, and 0.7.0 sends it.
     """
 
     kind: ClassVar[str] = "acl.set-policy"
@@ -252,10 +251,6 @@ class SetPolicy(Struct, AclCommand, frozen=True):
     needs_new_parser: Annotated[bool, Since(4)] = False
     #: The ID is that of a deleted policy, so tokens and roles may still refer to it.
     is_restored: Annotated[bool, Since(6)] = False
-
-    def is_large(self) -> bool:
-        """Return True if the rules need LARGE_RULES_LEVEL."""
-        return len(str(self.policy.get("rules", ""))) > SMALL_RULES_CHARS_MAX
 
     def before_log(self, leader: Leader) -> SetPolicy:
         check_rules_size(str(self.policy.get("rules", "")))
@@ -351,7 +346,7 @@ class SetToken(Struct, AclCommand, frozen=True):
     """Create or replace an ACL token.
 
     `secret` is the SecretID of a new token. `ttl_ms` is the token's lifetime, or 0 if it never expires. If `ttl_ms` is
-    set, `token` may also give the exact expiry time as `expires_ms`; leaders of earlier versions ignore that time.
+    set, `token` may also give the exact expiry time as `expires_ms`.
 
     The leader fills in `sealed`, the encrypted copy of the secret. An update may repeat the token's `secret`, to add an
     encrypted copy to a token that so far has only a hash.
@@ -486,10 +481,7 @@ class EraseTokenSecrets(Struct, ServerCommand, frozen=True):
 
 
 class AclQuery(UnfilteredQuery):
-    """The base class of queries that list ACL objects of one type, optionally narrowed by filter fields.
-
-    Older servers ignore the filter fields and send all objects, so the caller must also filter the rows.
-    """
+    """The base class of queries that list ACL objects of one type, optionally narrowed by filter fields."""
 
     __slots__ = ()
 

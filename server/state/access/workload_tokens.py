@@ -10,8 +10,6 @@ from rostra.server.state.access.acl import TokenRow, delete_token, permissions_c
 from rostra.server.state.engine.transaction import ServerCommand, Tx
 from rostra.wire.feature_level import Since
 
-#: The feature level from which a token with policies or roles can become local.
-WITH_POLICIES_LEVEL = 8
 DNS_IDENTITY = ("builtin/dns", "", ())
 _WORKLOAD_TEMPLATES = ("node", "service", "builtin/node", "builtin/service", "builtin/api-gateway", "builtin/dns")
 

@@ -259,10 +259,7 @@ class Deregister(Struct, frozen=True):
 
 
 class Nodes(Struct, CatalogQuery, frozen=True):
-    """Query {name: NodeRow} of all nodes, or of those with this metadata, one of these names, or this address.
-
-    An older server ignores the fields.
-    """
+    """Query {name: NodeRow} of all nodes, or of those with this metadata, one of these names, or this address."""
 
     kind: ClassVar[str] = "catalog.nodes"
     node_meta: tuple[Pair, ...] = ()
@@ -290,7 +287,7 @@ class Nodes(Struct, CatalogQuery, frozen=True):
 class ServiceNames(Struct, CatalogQuery, frozen=True):
     """Query {service name: (the sorted tags of all its instances,)}.
 
-    If `with_tags` is False the tags are empty, but an older server ignores that field and includes them.
+    If `with_tags` is False the tags are empty.
     """
 
     kind: ClassVar[str] = "catalog.services"
@@ -378,7 +375,7 @@ MESH_INSTANCES_KEY = "table:mesh-instances"
 class Services(Struct, CatalogQuery, frozen=True):
     """Query {(node, service id): ServiceRow} of all services, or of those on nodes with this metadata.
 
-    With `only_tags`, a row is (service name, tags). An older server ignores both fields.
+    With `only_tags`, a row is (service name, tags).
     """
 
     kind: ClassVar[str] = "catalog.instances"
@@ -865,7 +862,7 @@ def invalidate_node(tx: Tx, node: str) -> None:
 def _invalidate_selections(tx: Tx, node: str) -> None:
     """Name the rows that enter or leave the queries with `node_meta` when a node's metadata changes.
 
-    This uses the watch key that the node's change invalidates anyway, so that older servers keep the same indexes.
+    This uses the watch key that the node's change invalidates anyway, so that it changes no index.
     """
     for service_id in tx.tables.services_on.get(node, ()):
         tx.invalidate("table:nodes", (node, service_id))

@@ -45,7 +45,7 @@ class UpdateCoordinates(Struct, ServerCommand, frozen=True):
 
 
 class Coordinates(Struct, CatalogQuery, frozen=True):
-    """Query {node in lower case: CoordinateRow}, of `only` these nodes if given. An older server ignores that."""
+    """Query {node in lower case: CoordinateRow}, of `only` these nodes if given."""
 
     kind: ClassVar[str] = "coordinate.list"
     only: tuple[str, ...] = ()

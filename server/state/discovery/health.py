@@ -5,7 +5,7 @@ endpoints, DNS and proxies all build their responses from these rows. Filtering 
 so that one watch per service is enough for all of them. If too many instances fail at once, the health guard has some
 of them shown as passing (`health_guard_decision.py`).
 
-The field `node_meta` selects the rows on nodes with that metadata. An older server ignores it, and `status` too.
+The field `node_meta` selects the rows on nodes with that metadata.
 """
 
 from __future__ import annotations

@@ -103,7 +103,7 @@ class DeleteQuery(Struct, frozen=True):
 
 
 class Queries(Struct, PublicQuery, frozen=True):
-    """Query {id: QueryRow} of all prepared queries, or of `only` one. An older server ignores that."""
+    """Query {id: QueryRow} of all prepared queries, or of `only` one."""
 
     kind: ClassVar[str] = "query.list"
     only: str = ""

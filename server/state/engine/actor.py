@@ -1,15 +1,12 @@
 """The author of a write, as the Raft log and the history of versions store it.
 
 The text is a node's name, or `ACCESSOR at NODE` if a token made the write. For the token of a login, a tab and the
-login's subject follow. The subject's spaces are percent-encoded, because earlier releases split at the last " at ".
+login's subject follow. The subject's spaces are percent-encoded, because readers split at the last " at ".
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
-
-#: The feature level from which a login's token has a subject.
-SUBJECT_LEVEL = 7
 
 
 class Actor(NamedTuple):

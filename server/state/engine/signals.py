@@ -10,7 +10,7 @@ Some Consul clients wait on one list, and read others when it returns:
 Traefik and consul-template need no signal, because they ignore a response with the same body. Prometheus needs none,
 because it watches each service.
 
-A signal is sent as a delta that changes nothing, so mirrors and older agents accept it as any other delta. A query with
+A signal is sent as a delta that changes nothing, so mirrors and agents accept it as any other delta. A query with
 `repeats_rows` sends its invalidated rows again. The signal of an empty listing is the removal of a row that does not
 exist.
 """
@@ -18,9 +18,6 @@ exist.
 from __future__ import annotations
 
 from collections.abc import Sized
-
-#: The feature level from which signals raise indexes. All servers must report the same indexes.
-SIGNALS_SINCE = 8
 
 
 class Listing:

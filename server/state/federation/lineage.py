@@ -28,10 +28,8 @@ from rostra.server.state.engine.transaction import ServerCommand, Tx
 from rostra.server.state.federation.primary import PrimaryRow, followed
 from rostra.wire.feature_level import Since
 
-LINEAGE_LEVEL = 6
 #: Older spans are dropped. A secondary that was away for so long waits for an operator.
 SPANS_MAX = 128
-TERMS_LEVEL = 8
 #: The same limit for the terms that have changes.
 TERMS_MAX = 128
 

@@ -27,8 +27,6 @@ from rostra.server.state.federation.link import (
 )
 from rostra.server.state.federation.primary import followed
 
-#: The feature level from which removals are recorded. An upgrade does not act on earlier removals.
-WITHDRAWAL_LEVEL = 6
 #: This many ended links are remembered.
 ENDED_MAX = 256
 

@@ -123,7 +123,7 @@ class UnblockToken(Struct, AclCommand, frozen=True):
 
 
 class DropObsoleteBlocks(Struct, ServerCommand, frozen=True):
-    """Remove the dormant blocks. Only the leaders of earlier releases propose this."""
+    """Remove the dormant blocks. Only leaders up to 0.7.0 propose this."""
 
     kind: ClassVar[str] = "override.drop-obsolete"
     since: ClassVar[int] = 5

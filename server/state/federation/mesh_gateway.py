@@ -74,7 +74,7 @@ class SiteExports(Struct, UnfilteredQuery, frozen=True):
 
     With `targets`, the result is {("targets", name): its chain's services} for each exported service with a router,
     splitter or resolver. A server thus compiles the chains in slices, and once for all sites. The two kinds of rows
-    cannot share a result, because agents sort its keys. Older servers ignore `targets`.
+    cannot share a result, because agents sort its keys.
     """
 
     kind: ClassVar[str] = "mesh-gateway.exports"

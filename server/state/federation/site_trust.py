@@ -25,7 +25,6 @@ WATCH_KEY = "table:site-trusts"
 #: Among the roots that a proxy trusts (`Holder.trusts`), this prefix and a fingerprint name a root of a linked site.
 #: Among the nodes that a rotation waits for, it is followed by the name of a link.
 SITE_ROOT = SITE_NODE = "site:"
-INTERMEDIATES_LEVEL = 8
 
 
 class SiteTrustRow(NamedTuple):
@@ -38,7 +37,7 @@ class SiteTrustRow(NamedTuple):
     roots: tuple[str, ...]  # PEM certificates
     our_name_there: str  # the name of the other site's link to this one
     #: Proxies need these only so that no other site's root can hide them: see `runtime/tls/anchors.py`.
-    intermediates: Annotated[tuple[str, ...], Since(INTERMEDIATES_LEVEL)] = ()
+    intermediates: Annotated[tuple[str, ...], Since(8)] = ()
 
 
 class SiteReportRow(NamedTuple):
@@ -81,7 +80,7 @@ class SetSiteTrust(Struct, ServerCommand, frozen=True):
     trust_domain: str
     roots: tuple[str, ...]
     our_name_there: str
-    intermediates: Annotated[tuple[str, ...], Since(INTERMEDIATES_LEVEL)] = ()
+    intermediates: Annotated[tuple[str, ...], Since(8)] = ()
 
     def apply(self, tx: Tx) -> bool:
         """Return False if the link has changed, or if the trust domain is taken or is not the pinned one."""

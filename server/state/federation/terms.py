@@ -12,7 +12,7 @@ from typing import ClassVar
 from msgspec import Struct
 
 from rostra.server.state.engine.transaction import ServerCommand, Tx
-from rostra.server.state.federation.lineage import TERMS_LEVEL, TERMS_MAX, lineage_of, stored_lineage, writer_of
+from rostra.server.state.federation.lineage import TERMS_MAX, lineage_of, stored_lineage, writer_of
 from rostra.server.state.federation.primary import followed
 from rostra.server.state.federation.replication import REPLICATED, is_replicated, table_of
 
@@ -21,7 +21,6 @@ class BeginTerm(Struct, ServerCommand, frozen=True):
     """Begin a term. A primary's leader appends this before its first write that secondaries may replicate."""
 
     kind: ClassVar[str] = "lineage.begin-term"
-    since: ClassVar[int] = TERMS_LEVEL
 
     def apply(self, tx: Tx) -> None:
         tables = tx.tables

@@ -157,7 +157,7 @@ class PurgeVersions(Selection, frozen=True):
         return self.may_write(can)
 
     def before_log(self, leader: Leader) -> PurgeVersions:
-        """Make the purge exact. Older agents may name a key's version by any ModifyIndex that it had."""
+        """Make the purge exact. The caller may name a key's version by any ModifyIndex that it had."""
         version = self.version
         if version is not None and self.of_kind == KV and not self.is_prefix:
             for row in rewritten_versions(leader.tables, self, [self.name], version):

@@ -16,7 +16,6 @@ from rostra.server.state.engine.resource import Table
 from rostra.server.state.engine.watch_keys import after_prefix
 from rostra.wire.feature_level import Since
 
-HISTORY_LEVEL = 6
 #: The start of the name of each table of the history.
 TABLE_PREFIX = "history-"
 #: Invalidated by every change of the history, except by a key's new version, which the key's own watch keys cover.

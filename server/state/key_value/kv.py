@@ -238,8 +238,7 @@ class ListKeys(Struct, _KeyListing, frozen=True):
 class KeyNames(Struct, _KeyListing, frozen=True):
     """Query {key: (key,)} of all keys that begin with `prefix`.
 
-    With a `separator`, a server may send a common prefix in place of keys that are equal up to the separator. The
-    receiver must still cut the names, because older servers send all keys.
+    With a `separator`, a server may send a common prefix in place of keys that are equal up to the separator.
     """
 
     kind: ClassVar[str] = "kv.names"

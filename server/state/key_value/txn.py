@@ -9,7 +9,7 @@ the Raft log, through the RPC method `txn.read`, and omits the rows that the cal
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Annotated, Any, ClassVar
+from typing import Any, ClassVar
 
 import msgpack
 from msgspec import Struct
@@ -26,10 +26,10 @@ from rostra.server.state.engine.transaction import Leader, Tables, Tx
 from rostra.server.state.key_value.kv import NEVER, DeleteKey, DeleteTree, SetKey, delayed
 from rostra.wire.codec import Unknown, Vocabulary, encode_value
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError, TooLarge
-from rostra.wire.feature_level import Since, width_at
+from rostra.wire.feature_level import width_at
 
 PARTS_MAX = 128
-#: The limit at feature level 3, and so of every command without `is_large`.
+#: The limit of a command without `is_large`. Stored entries were refused for it, and must be again.
 SMALL_PARTS_MAX = 64
 #: The limits of a transaction's results. Every server stores a result until its client acknowledges it.
 SHOWN_ROWS_MAX = 2048
@@ -64,7 +64,7 @@ class LookAtKey(Struct, frozen=True):
     index: int | None = None
     session: str | None = None
     is_absent: bool = False
-    or_empty: Annotated[bool, Since(4)] = False
+    or_empty: bool = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.key_read(self.key)
@@ -152,15 +152,14 @@ class Transact(Struct, frozen=True):
     to report their own errors, and are always rolled back. The outcome has an additional error, at the position after
     the last operation.
 
-    `is_large` must be set if there are more than `SMALL_PARTS_MAX` operations. Older servers refuse such transactions.
+    `is_large` must be set if there are more than `SMALL_PARTS_MAX` operations.
     """
 
     kind: ClassVar[str] = "txn.apply"
-    since: ClassVar[int] = 3
     made_of: ClassVar[str] = "parts"
     parts: tuple[tuple[str, dict[str, object]], ...]
-    is_aborted: Annotated[bool, Since(4)] = False
-    is_large: Annotated[bool, Since(4)] = False
+    is_aborted: bool = False
+    is_large: bool = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return all(part.allowed(can, tables) for part in self._decoded())

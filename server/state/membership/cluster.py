@@ -252,8 +252,7 @@ class ReapTombstones(Struct, ServerCommand, frozen=True):
 class RaiseLevel(Struct, ServerCommand, frozen=True):
     """Raise the cluster's feature level, which enables the commands that need the new level. The level never decreases.
 
-    The leader proposes this only after every server has announced support for the new level. Unlike any other command,
-    this one may be proposed before the cluster has reached the command's own minimum feature level.
+    The leader proposes this only after every server has announced support for the new level.
     """
 
     kind: ClassVar[str] = "cluster.raise-level"

@@ -18,20 +18,18 @@ from msgspec.structs import replace
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.permission import written_action
-from rostra.mesh.chain import chain_part, entries_read, for_older_agents
+from rostra.mesh.chain import chain_part, entries_read
 from rostra.mesh.entries import (
     GLOBAL,
     INTENTIONS,
     KINDS,
     EntryKey,
     checked,
-    field_of_level_8,
     field_of_level_12,
     key_of,
     kind_named,
     lines,
     may_write,
-    without_zeros_of_level_8,
 )
 from rostra.mesh.fields import ERRORS_MAX, Json, repeated
 from rostra.mesh.gateways import (
@@ -41,7 +39,6 @@ from rostra.mesh.gateways import (
     OF_PROTOCOLS,
     ROUTES,
     conditions,
-    field_of_level_4,
     parents,
     references,
     while_waiting,
@@ -50,7 +47,6 @@ from rostra.mesh.gateways import (
 from rostra.mesh.graph import contradictions, needs
 from rostra.mesh.kinds.intentions import drain_ms, open_connections, with_sources
 from rostra.mesh.kinds.parts import is_name
-from rostra.mesh.kinds.routing import routing_field_of_level_5
 from rostra.server.state import replay_rules
 from rostra.server.state.engine.cursors import merge, scan, scan_group
 from rostra.server.state.engine.lookups import Lookups
@@ -100,7 +96,7 @@ class ChangeEntries(Struct, frozen=True):
 
     `deletes` are `kind/name`. `cas` maps `kind/name` to the ModifyIndex that the entry must have, or 0 if it must not
     exist. `peer_sources` says whether the sources with a `Peer` are replaced too (`ALSO`), or nothing else is (`ONLY`).
-    By default they are kept, because an older agent cannot see them, nor a secondary those of its primary.
+    By default they are kept, because a secondary cannot see those of its primary.
     """
 
     kind: ClassVar[str] = "config.change"
@@ -113,7 +109,7 @@ class ChangeEntries(Struct, frozen=True):
     def replacing(self, stored: Iterable[Json]) -> ChangeEntries:
         """Return the command that replaces whole entries, including their sources with a `Peer`. Every writer needs it.
 
-        `stored` are the entries that it overwrites or deletes. Without any such source, older servers accept it too.
+        `stored` are the entries that it overwrites or deletes.
         """
         has_peers = any(map(has_peer_sources, (*self.writes, *stored)))
         return replace(self, peer_sources=ALSO if has_peers else "")
@@ -134,8 +130,6 @@ class ChangeEntries(Struct, frozen=True):
 
     def before_log(self, leader: Leader) -> ChangeEntries:
         writes = tuple(map(checked, self.writes))
-        if leader.tables.level < 8:
-            writes = tuple(map(without_zeros_of_level_8, writes))
         keys = [*map(key_of, writes), *map(_key, self.deletes)]
         for kind, name in repeated(keys):
             raise BadRequest(f"{kind}/{name} is named twice")
@@ -145,19 +139,12 @@ class ChangeEntries(Struct, frozen=True):
         for entry in writes:
             for source in entry["Sources"] if entry["Kind"] == INTENTIONS else ():
                 refuse_site_in_name(leader.tables, source["Name"], entry["Name"])
-            newer = {
-                4: field_of_level_4(entry),
-                5: routing_field_of_level_5(entry),
-                8: field_of_level_8(entry),
-                12: field_of_level_12(entry),
-            }
-            for level, field in newer.items():
-                if field and leader.tables.level < level:
-                    raise Conflict(
-                        f"{entry['Kind']}/{entry['Name']}: {field} needs level {level}, this cluster is at"
-                        f" {leader.tables.level}: upgrade all servers first (rostra operator feature list)",
-                        Reason.LEVEL_TOO_LOW,
-                    )
+            if leader.tables.level < 12 and (field := field_of_level_12(entry)):
+                raise Conflict(
+                    f"{entry['Kind']}/{entry['Name']}: {field} needs level 12, this cluster is at"
+                    f" {leader.tables.level}: upgrade all servers first (rostra operator feature list)",
+                    Reason.LEVEL_TOO_LOW,
+                )
         return replace(self, writes=writes)
 
     def _check_peer_sources(self, writes: Iterable[Json], keys: Iterable[EntryKey]) -> None:
@@ -241,7 +228,7 @@ class ConfigEntries(Struct, frozen=True):
     kind: ClassVar[str] = "config.list"
     of_kind: str
     name: str = ""
-    #: Include the sources of service-intentions that have a `Peer`. Older agents never ask for them.
+    #: Include the sources of service-intentions that have a `Peer`.
     with_peers: bool = False
 
     def allowed(self, can: Authorizer, tables: Lookups) -> bool:
@@ -283,7 +270,7 @@ class ChainEntries(Struct, PublicQuery, frozen=True):
 
     The result is {(kind, lower-case name): ConfigEntryRow}. A row has only the fields that affect the chain, and no
     indexes. Changes to other fields are therefore neither sent nor revealed to proxies. `with_meta` adds the `Meta` of
-    the service's own service-defaults; older servers ignore `with_meta`.
+    the service's own service-defaults.
     """
 
     kind: ClassVar[str] = "config.chain"
@@ -301,7 +288,7 @@ class ChainEntries(Struct, PublicQuery, frozen=True):
         if entry is None:
             return None
         has_meta = self.with_meta and "Meta" in entry and key == ("service-defaults", self.service.lower())
-        return ConfigEntryRow(for_older_agents(chain_part(entry)) | ({"Meta": entry["Meta"]} if has_meta else {}))
+        return ConfigEntryRow(chain_part(entry) | ({"Meta": entry["Meta"]} if has_meta else {}))
 
     def visible(self, can: Authorizer, key: EntryKey, row: ConfigEntryRow) -> bool:
         return can.service_read(self.service)

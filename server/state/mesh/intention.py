@@ -202,8 +202,8 @@ class DeleteIntention(Struct, IntentionCommand, frozen=True):
 
     The result is True even if no such intention exists. The caller must look up the stored spelling of the names first.
 
-    Case matters because of older servers. After an update that changes only the letter case, such a server stores both
-    spellings, and the caller must be able to delete just the previous one.
+    Case matters because stored data of early releases can have two spellings, and the caller must be able to delete
+    just one.
     """
 
     kind: ClassVar[str] = "intention.delete"
@@ -222,8 +222,8 @@ class DeleteIntention(Struct, IntentionCommand, frozen=True):
 class Intentions(Struct, PublicQuery, frozen=True):
     """Query {(source, destination): IntentionRow} of all intentions, or of those that match `id`, `pair` or `source`.
 
-    Older servers ignore these filters, so the caller must also filter the rows. `id` and `pair` select stored rows, for
-    callers that edit them. Other results include the effect of local denies (`effective_intention.py`).
+    `id` and `pair` select stored rows, for callers that edit them. Other results include the effect of local denies
+    (`effective_intention.py`).
     """
 
     kind: ClassVar[str] = "intention.list"
@@ -232,7 +232,7 @@ class Intentions(Struct, PublicQuery, frozen=True):
     pair: tuple[str, str] | None = None
     #: Only the intentions of this source, in any case, and of "*".
     source: str = ""
-    #: Add the intentions with a `Peer`, under the keys (source, destination, peer). Older agents never ask for them.
+    #: Add the intentions with a `Peer`, under the keys (source, destination, peer).
     with_peers: bool = False
 
     def keys(self, view: View) -> Iterable[_Key]:
@@ -267,8 +267,8 @@ class Intentions(Struct, PublicQuery, frozen=True):
 class IntentionsFor(Struct, UnfilteredQuery, frozen=True):
     """Query {(source, destination): IntentionRow} of the intentions that can apply to connections to `destination`.
 
-    `source` narrows them to connections from that service. Older servers ignore that field, so the caller filters the
-    rows, too. The result includes the effect of local denies (`effective_intention.py`).
+    `source` narrows them to connections from that service. The result includes the effect of local denies
+    (`effective_intention.py`).
     """
 
     kind: ClassVar[str] = "intention.match"
@@ -388,7 +388,7 @@ def duplicate(row: IntentionRow) -> str:
 
 
 def refuse_site_in_name(tables: Tables, source: str, destination: str) -> None:
-    """Raise BadRequest for a new source such as `peer:SITE/web`, which an older agent does not refuse itself."""
+    """Raise BadRequest for a new source such as `peer:SITE/web`, whichever command writes it."""
     if split_source(source)[0] and (source, destination) not in tables.intentions.rows:
         raise BadRequest(f"the source {source[:128]} would match nobody: {SITE_IN_NAME}")
 

@@ -1,7 +1,7 @@
 """Storage of the intentions whose source is at a linked site: the `Sources` of service-intentions that have a `Peer`.
 
-They have a table of their own, which the queries of older agents never read: such an agent would take a peer's `web`
-for the local `web`. A link's name has a meaning only at this site, so the table is not replicated to secondaries, and
+They have a table of their own, which a query reads only on request, so that no reader takes a peer's `web` for the
+local `web`. A link's name has a meaning only at this site, so the table is not replicated to secondaries, and
 each site writes its own. One row holds a destination's entry with only those sources.
 """
 

@@ -7,7 +7,7 @@ from typing import Any
 from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.proxycfg.upstreams import resolve, with_defaults
 from rostra.connect_proxy.snapshot import Upstream
-from rostra.mesh.chain import Options, chain_part, for_older_agents
+from rostra.mesh.chain import Options, chain_part
 from rostra.mesh.entries import decode, key_of
 from rostra.server.state.discovery.health import ConnectInstances
 from rostra.server.state.engine.rows import CheckRow, ConfigEntryRow, NodeRow, ServiceRow
@@ -48,7 +48,7 @@ class World:
         self.results[query] = dict(enumerate(rows))
 
     def write(self, *entries: Any) -> None:
-        self.put(ChainEntries("web"), *(ConfigEntryRow(for_older_agents(chain_part(one))) for one in entries))
+        self.put(ChainEntries("web"), *(ConfigEntryRow(chain_part(one)) for one in entries))
         for one in entries:
             self.put(ConfigEntries(*key_of(one)), ConfigEntryRow(one))
 
