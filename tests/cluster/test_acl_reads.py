@@ -17,7 +17,6 @@ from rostra.agent.config import Config
 from rostra.agent.context import CurrentConfig
 from rostra.agent.http.blocking.driver import run_handler
 from rostra.agent.http.routing import Request
-from rostra.server.state.access.acl import AclIndex
 from rostra.wire.feature_level import LEVEL
 from tests.fuzz.tokens import with_tokens
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, acl_cluster, manage
@@ -68,17 +67,6 @@ async def test_no_token_gets_a_response_that_was_rendered_for_other_permissions(
     asyncio.get_running_loop().set_debug(False)  # it would take most of the time
     counts = await with_tokens(seed=1, requests=6000)
     assert min(counts["200"], counts["403"], counts["fast path"]) > 0
-
-
-async def test_own_token_blocks_by_polling_at_an_older_server(api, monkeypatch):
-    monkeypatch.setattr(AclIndex, "kind", "acl.unknown")
-    monkeypatch.setattr("rostra.agent.api.acl.tokens.POLL_S", 0.01)
-    token = await manage(api, "PUT", "acl/token", {})
-    await manage(api, "PUT", "acl/token", {})
-    own = {"X-Consul-Token": token["SecretID"]}
-    assert (await api.get("/v1/acl/token/self", **own)).index == token["ModifyIndex"]
-    change = (f"acl/token/{token['AccessorID']}", {"Description": "new"})
-    assert (await after(api, "token/self", change, own)).json["Description"] == "new"
 
 
 @pytest.mark.smoke

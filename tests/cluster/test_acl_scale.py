@@ -102,22 +102,20 @@ async def test_largest_policy_is_compiled_once_in_a_thread_while_its_requests_wa
         assert of_web.can.key_write("a1/x")
         assert of_web.can.service_write("web")
         assert not of_db.can.service_write("web")
-        for_older_agent = await api.agent.servers.call("acl.rights", {}, caller=Caller(web))
-        assert set(for_older_agent["grants"]) == of_web.can.grants
+        without_digests = await api.agent.servers.call("acl.rights", {}, caller=Caller(web))
+        assert set(without_digests["grants"]) == of_web.can.grants
 
         await manage(api, "PUT", f"acl/policy/{policy['ID']}", {"Name": "shared", "Rules": large("deny")})
         assert (await call(api, db, "GET", "kv/a2/x")).status == 403
 
 
 async def test_policy_limits_are_named(tmp_path):
-    async with acl_cluster(tmp_path, max_feature_level=6) as (_, (api,)):
+    async with acl_cluster(tmp_path) as (_, (api,)):
         reply = await call(
             api, MANAGEMENT_TOKEN, "PUT", "acl/policy", {"Name": "p", "Rules": "{" * (RULES_BYTES_MAX + 1)}
         )
         assert reply.status == 413
         assert "policy size limit" in reply.text
-        reply = await call(api, MANAGEMENT_TOKEN, "PUT", "acl/policy", {"Name": "p", "Rules": large("read", 65_537)})
-        assert "a policy of more than 65536 characters needs level 7" in reply.text
 
 
 async def test_large_policy_is_refused_while_a_secondary_could_not_replicate_it(tmp_path):

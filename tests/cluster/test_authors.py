@@ -15,7 +15,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from rostra.acl.authorizer import EVERYTHING
 from rostra.server.state.access.acl import SetToken
 from rostra.server.state.tables import Tables
-from rostra.wire.feature_level import LEVEL
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, manage
 from tests.support.secondaries import Following
 from tests.support.waiting import eventually
@@ -85,16 +84,6 @@ async def test_change_keeps_its_author_and_values_after_a_logout(tmp_path: Path)
         assert "hunter2" in str(await timeline(api, "kind=key"))
         await manage(api, "DELETE", "rostra/history/kv/app/k")
         assert "hunter2" not in str(await timeline(api, "kind=key"))
-
-
-async def test_login_below_the_feature_level_of_subjects_stores_none(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr("rostra.server.methods.login.SUBJECT_LEVEL", LEVEL + 1)
-    async with Following(tmp_path, {"dc1": 1}) as sites, sites.api("dc1") as api:
-        await eventually(lambda: manage(api, "PUT", "rostra/history/prefix/app/"))
-        token = await log_in(api, sub="ann")
-        entries = str(await timeline(api, "kind=token"))
-        assert token["AccessorID"] in entries
-        assert "sso:ann" not in entries
 
 
 def test_no_client_may_choose_a_subject() -> None:

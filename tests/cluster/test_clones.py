@@ -26,9 +26,8 @@ THERE = "127.0.0.3"
 
 
 async def connect(server: Server, identity: NodeIdentity, address: str, process: str, port: int = 1) -> RpcClient:
-    """Connect as a newly started agent. Without `process`, it is one of an older release."""
-    newer = {"process": process, "is_new": True} if process else {}
-    said = hello("rpc", name=identity.node_name, address=address, serf_port=port, **newer)
+    """Connect as a newly started agent."""
+    said = hello("rpc", name=identity.node_name, address=address, serf_port=port, process=process, is_new=True)
     connection, _, _ = await dial(
         "127.0.0.1", server.rpc_port, identity.client_context(), said, key_hash=None, timeout_s=30.0
     )

@@ -22,7 +22,6 @@ from rostra.server.state.membership.failure import FailNode
 from rostra.server.wiring.server import Server
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError
-from rostra.wire.feature_level import FIRST_LEVEL, LEVEL
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 
@@ -397,29 +396,6 @@ async def test_tombstones_are_reaped_despite_frequent_leader_changes(
             await eventually(lambda: not node.store.tables.tombstones.rows, 10)
         finally:
             transfers.cancel()
-
-
-async def test_only_kv_tombstones_are_reaped_at_first_feature_level(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It would forget the rest in another order, and its history would differ for ever from that of the others."""
-    monkeypatch.setattr(duties, "TOMBSTONE_S", 0.1)
-    monkeypatch.setattr(duties, "NOTED_EVERY_S", 0.05)
-    async with Cluster(tmp_path, 1) as cluster:
-        server, node, _ = server_of(cluster)
-        await eventually(lambda: node.level.in_force == LEVEL)
-        await eventually(lambda: status(server, "s1") == ("alive", "passing"))
-        monkeypatch.setattr(type(node.level), "in_force", FIRST_LEVEL)
-        await node.own_write(CreateSession(id="gone", node="s1", node_checks=()))
-        await node.own_write(DestroySession("gone"))
-        for key in ("a", "b"):  # the second one in another round than the first
-            await node.own_write(SetKey(key, b""))
-            await node.own_write(DeleteKey(key))
-            await eventually(lambda: not node.store.tables.tombstones.rows)
-        assert "session:gone" in node.store.tables.watch_keys.rows
-        monkeypatch.undo()
-        monkeypatch.setattr(duties, "TOMBSTONE_S", 0.1)
-        await eventually(lambda: "session:gone" not in node.store.tables.watch_keys.rows)
 
 
 async def test_expired_lock_delays_are_purged(tmp_path: Path) -> None:

@@ -144,18 +144,12 @@ async def test_next_leader_applies_the_same_timeouts(tmp_path: Path, monkeypatch
         await eventually(lambda: sessions(second) == {"patient"})
 
 
-@pytest.mark.parametrize(("level", "reply"), [(0, (30_000,)), (9, ())])
-async def test_timeout_is_confirmed_only_if_every_server_applies_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int, reply: tuple[int, ...]
-) -> None:
-    cluster = Cluster(tmp_path, 1)
-    start = cluster.start
-    monkeypatch.setattr(cluster, "start", lambda name: start(name, max_feature_level=level))
-    async with cluster:
+async def test_timeout_is_stored_and_confirmed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
         server = await cluster.leading()
         usage = {"tokens": [], "reconnect_timeout_ms": 0, "session_failure_timeout_ms": 30_000}
-        assert tuple(await cluster.call(MEMBER_USAGE, usage)) == reply
-        assert server.node.tables.members.rows["s1"].session_failure_timeout_ms == sum(reply)
+        assert tuple(await cluster.call(MEMBER_USAGE, usage)) == (30_000,)
+        assert server.node.tables.members.rows["s1"].session_failure_timeout_ms == 30_000
         with pytest.raises(BadRequest, match="between 4000 and"):
             await cluster.call(MEMBER_USAGE, usage | {"session_failure_timeout_ms": 3999})
         await enrol(server, "usual")

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rostra.server.node import feature_gate
 from rostra.server.state.federation.link import REQUESTS
-from rostra.server.state.federation.primary import SetPrimary
-from rostra.wire.feature_level import LEVEL
-from tests.support import sites as site_support
 from tests.support.acl_cluster import manage
 from tests.support.secondaries import Following
 from tests.support.waiting import eventually
@@ -26,61 +22,6 @@ def without_acls(directory, **dc2):
     )
 
 
-def hold_level(monkeypatch, level):
-    """Let clusters rise to this feature level, and no further."""
-    monkeypatch.setattr(feature_gate.ClusterLevel, "_common", lambda self: level)
-    monkeypatch.setattr(site_support, "LEVEL", level)
-
-
-async def upgrade(sites, monkeypatch, level):
-    nodes = [(await cluster.leading()).node for cluster in sites.clusters.values()]
-    await eventually(lambda: all(node.tables.ca.rows for node in nodes))
-    hold_level(monkeypatch, level)
-    for node in nodes:
-        await node.level.raise_it()
-
-
-@pytest.mark.parametrize("levels", [(3, LEVEL), (4, 5, LEVEL)], ids=str)
-async def test_empty_cluster_from_before_links_follows_only_on_command(tmp_path, monkeypatch, levels):
-    hold_level(monkeypatch, levels[0])
-    async with without_acls(tmp_path) as sites, sites.api("dc1") as dc1, sites.api("dc2") as dc2:
-        await manage(dc1, "POST", "connect/intentions", DENY_ALL)
-        for level in levels[1:]:
-            await upgrade(sites, monkeypatch, level)
-        await sites.link("dc1", "dc2")
-
-        problem = await sites.problem("dc2", "is independent")
-        assert problem.index("remove the setting") < problem.index("rostra link follow dc1")
-        assert await manage(dc2, "GET", "connect/intentions") == []
-
-        assert (await manage(dc2, "POST", FOLLOW, {"Datacenter": "dc1"}))["Done"]
-        await eventually(lambda: manage(dc2, "GET", "connect/intentions"))
-
-
-async def test_empty_cluster_created_at_level_5_still_follows_its_setting(tmp_path, monkeypatch):
-    hold_level(monkeypatch, 5)
-    async with without_acls(tmp_path) as sites, sites.api("dc1") as dc1, sites.api("dc2") as dc2:
-        await manage(dc1, "POST", "connect/intentions", DENY_ALL)
-        await upgrade(sites, monkeypatch, LEVEL)
-
-        await sites.link("dc1", "dc2")
-
-        await eventually(lambda: manage(dc2, "GET", "connect/intentions"))
-
-
-async def test_upgrade_frees_a_site_that_recorded_a_primary_but_never_replicated(tmp_path, monkeypatch):
-    hold_level(monkeypatch, 5)
-    async with without_acls(tmp_path, primary_datacenter="") as sites, sites.api("dc2") as dc2:
-        await manage(dc2, "PUT", WEB_TO_DB, {"Action": "allow"})
-        await sites.link("dc1", "dc2")
-        await sites["dc2"].leader().node.own_write(SetPrimary("dc1"))
-
-        await upgrade(sites, monkeypatch, LEVEL)
-
-        await manage(dc2, "PUT", WEB_TO_DB, {"Action": "deny"})
-        assert not sites["dc2"].leader().node.tables.primary.rows
-
-
 @pytest.mark.smoke
 async def test_site_stays_independent_after_its_last_intention_is_deleted(tmp_path):
     async with without_acls(tmp_path, makes_links=False) as sites, sites.api("dc1") as dc1, sites.api("dc2") as dc2:
@@ -89,6 +30,8 @@ async def test_site_stays_independent_after_its_last_intention_is_deleted(tmp_pa
         await manage(dc2, "DELETE", WEB_TO_DB)
         await sites.link("dc1", "dc2")
 
+        problem = await sites.problem("dc2", "is independent")
+        assert problem.index("remove the setting") < problem.index("rostra link follow dc1")
         preview = await manage(dc2, "POST", FOLLOW, {"Datacenter": "dc1"})
         assert not preview["Done"]
         assert preview["Sites"][0]["Returning"] == ["intention web => db (allow)"]

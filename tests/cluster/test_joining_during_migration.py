@@ -59,7 +59,6 @@ async def test_name_without_an_agent_neither_fails_nor_removes_its_copied_node(t
 async def begin_migration(leader):
     """Return a function that writes a command of the migration's writer."""
     node = leader.node
-    await eventually(lambda: node.level.in_force >= BeginMigration.since)
     # Without usable credentials, the leader does not try to reach Consul.
     await node.own_write(BeginMigration((), (await leader.parts.seal_keys.sealer())("migration", "{}")))
     return lambda command, **fields: node.own_write(command(node.tables.migration.get("").writer, **fields))

@@ -56,9 +56,7 @@ async def heavy_clients(api):
     return [one["Problem"] for one in found["Conditions"] if one["Part"] == "heavy client"]
 
 
-async def test_server_queues_the_reads_of_an_older_agent_and_authorizes_them_after_the_wait(world, monkeypatch):
-    monkeypatch.setattr(at_server, "_REPORTING_LEVEL", 1000)
-
+async def test_server_queues_large_reads_and_authorizes_them_after_the_wait(world, monkeypatch):
     def read(prefix, token):
         return world.api.agent.servers.read(ListKeys(prefix), token=token["SecretID"])
 
@@ -70,8 +68,6 @@ async def test_server_queues_the_reads_of_an_older_agent_and_authorizes_them_aft
     monkeypatch.setattr(at_server, "WAIT_S", 0)
     with pytest.raises(NoLeader, match="overloaded"):
         await read("", world.greedy)
-    (problem,) = await heavy_clients(world.api)
-    assert world.greedy["AccessorID"] in problem
 
     await manage(world.api, "DELETE", f"acl/token/{world.greedy['AccessorID']}")
     world.finish.set_result(None)

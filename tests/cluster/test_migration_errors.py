@@ -20,7 +20,6 @@ BAD_CERTIFICATE = json.dumps({"ca_pem": "not a certificate", "client_pem": ""})
 async def test_servers_log_unusable_credentials_and_keep_running(tmp_path, capsys, credentials):
     async with Cluster(tmp_path) as cluster:
         leader = await cluster.leading()
-        await eventually(lambda: leader.node.level.in_force >= BeginMigration.since)
         sealed = (await leader.parts.seal_keys.sealer())("migration", credentials)
         await leader.node.own_write(BeginMigration((), sealed))
         logged = []

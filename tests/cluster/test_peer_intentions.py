@@ -121,7 +121,7 @@ async def test_routes_address_a_peers_source_apart_from_the_local_one(site: tupl
     assert len((await ask(api, "GET", "agent/connect/ca/roots"))["Roots"]) == 1
 
 
-async def test_older_agents_neither_see_nor_delete_peer_intentions(site: tuple[Api, Any]) -> None:
+async def test_peer_intentions_are_read_and_replaced_only_on_request(site: tuple[Api, Any]) -> None:
     api, node = site
     await write(api, PEERS_WEB)
     for query in (Intentions(), IntentionsFor("db"), ConfigEntries("service-intentions")):
@@ -196,7 +196,7 @@ async def test_peer_keeps_a_jwt_requirement_from_another_site_when_the_last_sour
             assert "JWT" in intention
 
 
-async def test_source_whose_name_has_a_site_is_refused_also_from_an_older_agent(site):
+async def test_source_whose_name_has_a_site_is_refused_also_by_the_leader(site):
     api, _ = site
     entry = {"Kind": "service-intentions", "Name": "db", "Sources": ({"Name": "peer:p/web", "Action": "deny"},)}
     assert "in Peer" in await ask(api, "PUT", "config", entry, status=500)

@@ -25,7 +25,6 @@ from rostra.server.raft.log import RaftLog
 from rostra.server.rpc import shared_barrier as publishing
 from rostra.server.state.key_value.kv import SetKey
 from rostra.server.wiring.server import Server
-from rostra.wire import rpc
 from rostra.wire.errors import Timeout
 from rostra.wire.reads.barrier_record import HELLO_FIELD, SOCKET_NAME, BarrierRecord, read_record
 from tests.support.acl_cluster import acl_cluster, manage
@@ -333,17 +332,15 @@ def no_memory(*_: object) -> int:
     raise OSError(errno.ENOSYS, "Function not implemented")
 
 
-@pytest.mark.parametrize("obstacle", ["no memfd", "an older agent", "no socket", "another process or clock"])
+@pytest.mark.parametrize("obstacle", ["no memfd", "no socket", "another process or clock"])
 async def test_barriers_are_sent_if_the_memory_cannot_be_shared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, obstacle: str
 ) -> None:
-    if obstacle == "no memfd":  # to the agent, this looks like an older server
+    if obstacle == "no memfd":
         monkeypatch.setattr(syscalls, "memfd_create", no_memory)
     async with Cluster(tmp_path, size=1) as cluster:
         server = await cluster.leading()
-        if obstacle == "an older agent":
-            monkeypatch.setattr(rpc, "LEVEL", 4)
-        elif obstacle == "no socket":
+        if obstacle == "no socket":
             next(tmp_path.rglob(SOCKET_NAME)).unlink()
         elif obstacle == "another process or clock":
             monkeypatch.setattr(shared_barrier, "greeting", lambda record_id: b"another")
@@ -353,7 +350,7 @@ async def test_barriers_are_sent_if_the_memory_cannot_be_shared(
 
         assert (await eventually(lambda: link.barrier("default"))).known_leader
 
-        if obstacle in ("no memfd", "an older agent"):
+        if obstacle == "no memfd":
             assert HELLO_FIELD not in link.server_hello
         else:
             await eventually(lambda: warned)

@@ -12,7 +12,6 @@ import sys
 import aiohttp
 import pytest
 
-from rostra.server.state.engine.signals import SIGNALS_SINCE
 from rostra.server.state.key_value.kv import GetKey, KeyNames, ListKeys
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
 from tests.support.cluster.call_counts import COUNTED, is_called_by_duty, is_in
@@ -66,7 +65,7 @@ class Client:
 async def client(tmp_path):
     asyncio.get_running_loop().set_debug(False)
     async with acl_cluster(tmp_path) as (server, (api,)):
-        await eventually(lambda: server.node.tables.level >= SIGNALS_SINCE and server.node.tables.nodes.rows)
+        await eventually(lambda: server.node.tables.nodes.rows)
         async with aiohttp.ClientSession(f"http://{api.host}:{api.port}", timeout=aiohttp.ClientTimeout(30)) as http:
             yield Client(api, http)
 

@@ -64,7 +64,7 @@ async def dump(session: ServerLink) -> bytes:
 
 
 async def replace(session: ServerLink, data: bytes) -> int:
-    return int(await eventually(lambda: session.upload("snapshot.restore", RESTORE, pieces(data))))
+    return int((await eventually(lambda: session.upload("snapshot.restore", RESTORE, pieces(data))))["index"])
 
 
 async def fill(session: ServerLink) -> None:
@@ -139,7 +139,7 @@ async def test_leader_may_fail_during_restore(tmp_path: Path) -> None:
             async for piece in pieces(data[most:]):
                 yield piece
 
-        index = await eventually(lambda: session.upload("snapshot.restore", RESTORE, body()))
+        index = (await eventually(lambda: session.upload("snapshot.restore", RESTORE, body())))["index"]
         assert half.is_set()
         again = await cluster.start(leading.settings.node_name)  # it replays the log from where it was
         await eventually(lambda: again.node.store.index >= index)

@@ -24,7 +24,6 @@ from rostra.runtime.clocks.wall_clock import WallClock
 from rostra.runtime.observability import conditions
 from rostra.runtime.storage.data_directory import UnusableData
 from rostra.runtime.tls.identity import NodeIdentity
-from rostra.runtime.tls.node_role import is_client_only
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.backup.dump import DumpReader, sealed
 from rostra.server.ca.own_certificate import OwnCertificate
@@ -79,16 +78,6 @@ async def test_client_certificate_is_refused_as_a_servers_until_the_node_is_admi
         await cluster.call("raft.add-peer", {"name": "s2"})
         await eventually(lambda: waiting.host.identity.version > version)
         assert (await empty.parts.candidates.call(*request))[1] == client.identity.key_hash
-
-
-async def test_certificates_can_become_a_servers_while_older_servers_may_join(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path, 1)
-    async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_exit(cluster)
-        await cluster.start("s1", max_feature_level=7)
-        async with Client(cluster, "c1") as client:
-            await eventually(lambda: client.identity.is_enrolled)
-            assert not is_client_only(client.identity.cert_path)
 
 
 async def test_a_client_gets_a_certificate_keeps_it_and_needs_no_secret_any_more(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import socket
 import pytest
 
 from rostra.server.ca.secret_files import check_named_by_api
-from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.errors import BadRequest
 from tests.support.acl_cluster import acl_cluster, manage
 from tests.support.ca.signing import leaf
 from tests.support.processes import free_port, new_host
@@ -63,16 +63,6 @@ async def test_token_renewal_is_started_with_token_dirs(tmp_path, monkeypatch):
         await eventually(lambda: started_with)
 
     assert started_with == [allowed]
-
-
-async def test_newer_fields_wait_for_the_feature_level(tmp_path, monkeypatch):
-    async with Cluster(tmp_path, size=1) as cluster:
-        await leaf(cluster, "s1")
-        monkeypatch.setattr(
-            "rostra.server.ca.mesh_ca.NEWER_FIELDS_SINCE", cluster.servers["s1"].node.level.in_force + 1
-        )
-        with pytest.raises(Conflict, match="TLSServerName in the CA's configuration needs level"):
-            await cluster.call("ca.configure", {"config": config(Token="t", TLSServerName="v"), "force": []})
 
 
 async def test_api_cannot_name_any_file_or_address_without_token_dirs(tmp_path, monkeypatch):

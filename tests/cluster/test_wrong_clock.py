@@ -72,10 +72,7 @@ async def sign(cluster, at=""):
     return (await cluster.call("connect.sign", {"service": "web", "csr_pem": csr_pem}, at=at))["cert_pem"]
 
 
-@pytest.mark.parametrize("others_are_older", [False, True])
-async def test_leader_with_a_wrong_clock_changes_nothing_and_steps_down(tmp_path, monkeypatch, others_are_older):
-    if others_are_older:
-        monkeypatch.setattr(clock_monitor, "TELLS_TIME", "absent")
+async def test_leader_with_a_wrong_clock_changes_nothing_and_steps_down(tmp_path):
     async with AclCluster(tmp_path) as cluster:
         server = await cluster.leading()
         node = server.node

@@ -10,8 +10,8 @@ An upgrade raises the feature level, and runs no older code. A seed also fails u
   counts two exceptions: a site on its own needs no `-force` to restore an allow, and a rebuild cannot list what no
   reachable site knows;
 - a blocked token stays refused, and a site that acknowledges the deletion of an auth method accepts none of its tokens;
-- a secondary whose primary works is not switched, one that is only behind does not stop, and an upgrade makes no site
-  follow.
+- a secondary whose primary works is not switched, one that is only behind does not stop, and an upgrade changes no
+  primary.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from rostra.server.state.federation.link_admission import BY_TOKEN, AdmitLink, R
 from rostra.server.state.federation.local_override import BlockToken
 from rostra.server.state.federation.primary import has_reached_primary, secondaries
 from rostra.server.state.mesh.intention import DeleteIntention, SetIntention
-from rostra.wire.feature_level import LEVEL
+from rostra.wire.feature_level import LEVEL, OLDEST_LEVEL
 from rostra.wire.methods.primary import PRIMARY_FOLLOW, PRIMARY_PROMOTE
 from tests.sim.links.operated_site import OperatedSite
 from tests.sim.links.revocations import Revocations, secret_of
@@ -50,11 +50,11 @@ class Procedures:
         self.counts = self.oracle.counts
         self._network = WideNetwork(world, chance.choice((0.002, 0.02)), "")
         self.sites = {
-            name: OperatedSite(world, self._network, self.oracle, name, chance.choices((4, 5, LEVEL), (1, 2, 7))[0])
+            name: OperatedSite(
+                world, self._network, self.oracle, name, chance.choices((OLDEST_LEVEL, LEVEL), (3, 7))[0]
+            )
             for name in ["dc1", "dc2", "dc3"][: chance.choice((2, 3, 3))]
         }
-        #: The clusters from before links, until the operator tells them to follow or to hand over.
-        self._independent = {name for name, site in self.sites.items() if site.level < 5}
         self._cut = set()
         self._revocation_of = {}  # the command, by grant
         self._tokens_of_method = {}
@@ -116,8 +116,6 @@ class Procedures:
     def _check(self):
         self.oracle.check()
         for name, site in self.sites.items() if self.world.violation is None else ():
-            if name in self._independent and site.node.followed:
-                self.world.violated("an upgrade makes no site follow", name)
             if not self._has_gone_back and site.replication()["is_ahead"]:
                 self.world.violated("a secondary that is only behind does not stop", f"{name}: {site.replication()}")
 
@@ -173,7 +171,7 @@ class Procedures:
     def _block(self):
         site = self.chance.choice(self._running())
         tokens = sorted(row.accessor for row in site.node.tables.tokens.rows.values() if row.hash)
-        if not tokens or site.node.tables.level < BlockToken.since:
+        if not tokens:
             return
         accessor = self.chance.choice(tokens)
         if site.run(site.node.own_write(BlockToken(accessor), hold_s=0)) is not None:
@@ -237,9 +235,6 @@ class Procedures:
                 self.world.violated("an upgrade keeps the primary", site.datacenter)
 
     def _link(self, a, b):
-        for site in (a, b):
-            if site.level < 5:
-                self._upgrade(site)
         cards = {site: site.run(site.federation.connections.card()) for site in (a, b)}
         for here, there in ((a, b), (b, a)):
             row = here.node.tables.links.get(there.datacenter)
@@ -263,7 +258,6 @@ class Procedures:
         if self.chance.random() < 0.3:  # as when a site is split off
             self._cut_off(site, [self.sites[site.node.followed]], is_reset=True)
         settled = {other: other.node.followed for other in candidates if other is not site and self._is_served(other)}
-        self._independent.discard(site.node.followed)
         reply = self._command(site, PRIMARY_PROMOTE, may_force=self.chance.random() < 0.85)
         if reply is None or not reply["done"] or reply["handed_over"]:
             return
@@ -285,7 +279,6 @@ class Procedures:
             self._make_follow(site, primary, may_force=self.chance.random() < 0.6)
 
     def _make_follow(self, site, primary, *, may_force):
-        self._independent.discard(site.datacenter)
         self._has_gone_back |= site.node.followed != primary.datacenter
         self._command(site, PRIMARY_FOLLOW, may_force=may_force, datacenter=primary.datacenter)
 

@@ -34,7 +34,7 @@ class Log:
         """The result of a command; a refusal is raised, as a client would see it."""
         result = self.apply(command, **how).result
         if result[0] == "err":
-            raise from_wire(result[1], result[2])
+            raise from_wire(*result[1:])
         return result[1]
 
     def ask(self, query: Any) -> dict[Any, Any]:

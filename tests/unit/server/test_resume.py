@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -35,7 +35,6 @@ from rostra.server.state.engine.snapshot import dump
 from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
 from rostra.server.state.membership.cluster import Bootstrap
 from rostra.server.state.transfer.restore import ReplaceState, StageState
-from rostra.wire.rpc import Served
 from rostra.wire.transport.frames import pack, unpack
 from tests.support.authorizers import Only
 from tests.support.entries import encode_entry
@@ -44,13 +43,6 @@ from tests.support.waiting import eventually
 QUERIES: list[Any] = [GetKey("a/1"), ListKeys("a/1"), ListKeys(""), KeyNames(""), ServiceNames(), Checks()]
 QUERIES += [ServiceInstances("a-web")]
 SECRET = "b-secret"
-
-
-class Older(Endpoint):
-    """A server like release 0.1.0, which ignores the resume offer of a watch request."""
-
-    def _handle_rpc(self, served: Served, request_id: int, verb: str, arguments: Sequence[Any]) -> None:
-        super()._handle_rpc(served, request_id, verb, arguments[:4] if verb == "watch" else arguments)
 
 
 class Lists(Only):
@@ -111,7 +103,7 @@ class World:
         self.spawn = partial(tasks.start, "test")
         self.log: list[bytes] = []
         self.rights: list[tuple[int, Any]] = [(0, EVERYTHING)]  # each from so many entries on
-        self.servers = [Server(self, "s1", Endpoint), Server(self, "s2", Endpoint), Server(self, "s3", Older)]
+        self.servers = [Server(self, "s1", Endpoint), Server(self, "s2", Endpoint), Server(self, "s3", Endpoint)]
         self.at = self.servers[0]
         self.do(Bootstrap("c1", (), "dc1", "", ""))
         self.catch_up()

@@ -23,7 +23,7 @@ def test_empty_caller_is_anonymous(value: Any) -> None:
     assert read_caller(value) == ANONYMOUS
 
 
-def test_plain_string_of_older_agents_is_a_token() -> None:
+def test_plain_string_is_a_token() -> None:
     assert read_caller("secret") == Caller("secret")
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rostra.wire import rpc
-from rostra.wire.caller import ANONYMOUS, Caller, read_caller
+from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, NoLeader, Timeout, TooLarge
 from rostra.wire.rpc import (
     CHUNK_BYTES,
@@ -301,22 +301,6 @@ def test_the_frames_are_the_golden_ones() -> None:
     golden = GOLDEN / "rpc-frames-2.txt"
     lines = [f"{name} {data.hex()}" for name, data in rpc_frames().items()]
     assert golden.read_text().splitlines() == lines, "a frame changed: older agents and servers would not understand it"
-
-
-def test_the_frames_from_before_0_1_0_are_still_understood() -> None:
-    frames = dict(line.split() for line in (GOLDEN / "rpc-frames-1.txt").read_text().splitlines())
-    ours = rpc_frames()
-    for name, text in frames.items():
-        data = bytes.fromhex(text)
-        if name == "hello":
-            assert check_hello(data[4:]).get("level", 1) == 1
-        elif name in ("write", "read", "watch", "act"):
-            theirs = unpack(data[4:])
-            mine = unpack(ours[name][4:])
-            assert theirs[:-1] == mine[:-1]
-            assert read_caller(theirs[-1]) == ANONYMOUS
-        else:
-            assert data == ours[name]
 
 
 # -- streams of bytes ------------------------------------------------------------------------------------------------

@@ -15,9 +15,8 @@ from rostra.agent.xds.listeners import sidecar
 from rostra.agent.xds.shapes import Compiled, Own
 from rostra.agent.xds.traffic import Outbound
 from rostra.connect_proxy.snapshot import DOCUMENT_BYTES_MAX, Address
-from rostra.mesh.chain import compile_chain, for_older_agents
+from rostra.mesh.chain import compile_chain
 from rostra.mesh.entries import decode, key_of
-from rostra.mesh.kinds.routing import routing_field_of_level_5
 from rostra.server.state.discovery.health import ConnectInstances
 from rostra.server.state.discovery.prepared_query import QueriesToRun, QueryRow
 from rostra.server.state.engine.rows import ConfigEntryRow
@@ -190,15 +189,6 @@ def test_unreachable_upstream_has_a_reason_and_no_endpoint(world: World, fields:
 )
 def test_contradictory_targets_are_refused(fields: Any, error: str) -> None:
     assert error in str(decode({"Kind": "service-resolver", "Name": "web", **fields}).errors[0])
-
-
-def test_target_at_a_peer_is_never_the_local_service_for_an_older_agent() -> None:
-    resolver = entry("service-resolver", Redirect={"Service": "db", "Peer": "eu"})
-    assert routing_field_of_level_5(resolver) == "Peer"
-    sent = for_older_agents(resolver)
-    assert list(compile_chain("web", {key_of(sent): sent}.get, HERE).chain["Targets"]) == ["db.default.external.eu"]
-    del sent["Redirect"]["Peer"]  # as an older agent reads it
-    assert list(compile_chain("web", {key_of(sent): sent}.get, HERE).chain["Targets"]) == ["db.default.peer--eu"]
 
 
 @pytest.mark.parametrize("protocol", ["tcp", "http", "grpc"])

@@ -163,8 +163,8 @@ def test_root_whose_subject_would_break_envoys_listeners_is_refused(subject: str
 def test_site_confirms_only_the_roots_of_all_its_nodes_and_names_none_to_a_peer() -> None:
     trust = SiteTrustRow("shop", True, DOMAIN, "dc1", ("old", "new"), "bank")
     old, new = map(fingerprint_of, trust.roots)
-    members = [MemberRow(name, "", "client", "", "", version="0.3.0") for name in ("a", "b")]
-    members += [members[0]._replace(name="gone", status="left"), members[0]._replace(name="old", version="0.2.0")]
+    members = [MemberRow(name, "", "client", "", "") for name in ("a", "b")]
+    members += [members[0]._replace(name="gone", status="left")]
     reports = {"a": NodeSiteRootsRow("a", (old, new)), "b": NodeSiteRootsRow("b", (old,), "web-proxy")}
     trusted, told, named = confirmed(trust, members, reports)
     assert trusted == (old,)

@@ -120,7 +120,8 @@ class Sent:
         return next(self._frames, None)
 
 
-HELLO = msgpack.packb(("hello", "f", 1, LEVEL, b"\0"))
+LINEAGE = ("dc9", {"spans": ((("dc9", "f", 1), 0, 1, None),)})
+HELLO = msgpack.packb(("hello", "f", 1, LEVEL, b"\0", *LINEAGE))
 
 
 @pytest.mark.parametrize(
@@ -128,11 +129,12 @@ HELLO = msgpack.packb(("hello", "f", 1, LEVEL, b"\0"))
     [
         [b"\xc1"],
         ["text"],
-        [msgpack.packb(("hello", "f", 1, LEVEL, b"\0\0"))],
-        [msgpack.packb(("hello", "", 1, LEVEL, b"\0"))],
+        [msgpack.packb(("hello", "f", 1, LEVEL, b"\0\0", *LINEAGE))],
+        [msgpack.packb(("hello", "", 1, LEVEL, b"\0", *LINEAGE))],
+        [msgpack.packb(("hello", "f", 1, LEVEL, b"\0"))],
         [HELLO, msgpack.packb(("future", 1))],
         [HELLO, b"\x92\xa4rows\xc6\x10\0\0\0", *[bytes(1 << 16)] * 32],
-        [HELLO, msgpack.packb(("end", 5, 0)), msgpack.packb(("end", 4, 0))],
+        [HELLO, msgpack.packb(("end", 5, 0, 1)), msgpack.packb(("end", 4, 0, 1))],
     ],
 )
 async def test_malformed_stream_stops(frames: list[object]) -> None:

@@ -15,7 +15,7 @@ from rostra.server.members import divergence
 from rostra.server.members.divergence import DivergenceMonitor, build_id, source_hash
 from rostra.server.raft.configuration import REPLICA, VOTER, Member
 from rostra.wire.errors import Denied
-from rostra.wire.methods.raft import CHECKSUMS_LEVEL, COMPARE_CHECKSUMS
+from rostra.wire.methods.raft import COMPARE_CHECKSUMS
 
 
 class Servers:
@@ -74,7 +74,7 @@ class Servers:
             await self._delay()
             return reply | build
 
-        return None if name == caller or name in self.stopped else SimpleNamespace(level=CHECKSUMS_LEVEL, call=call)
+        return None if name == caller or name in self.stopped else SimpleNamespace(call=call)
 
 
 @pytest.fixture(autouse=True)
@@ -143,13 +143,11 @@ async def test_difference_in_bookkeeping_is_one_warning(tmp_path):
     assert conditions.current() == []
 
 
-@pytest.mark.parametrize(("subject", "may_be_healthy"), [("state", True), ("data", False)])
-def test_marker_of_the_release_that_compared_tombstones_gets_another_hint(tmp_path, subject, may_be_healthy):
+def test_server_with_a_marker_does_not_start(tmp_path):
     (tmp_path / "server").mkdir()
-    (tmp_path / divergence.MARKER).write_text(f"This server's {subject} had diverged at index 200.\n")
-    with pytest.raises(UnusableData, match="force-leave -prune s1") as refusal:
+    (tmp_path / divergence.MARKER).write_text("This server's data had diverged at index 200.\n")
+    with pytest.raises(UnusableData, match="force-leave -prune s1"):
         divergence.check_not_diverged(tmp_path, "s1")
-    assert ("Delete this file" in refusal.value.message) == may_be_healthy
 
 
 def test_build_depends_on_the_source_and_not_on_its_place(tmp_path):

@@ -89,7 +89,7 @@ def test_malformed_messages_are_refused(payload: bytes) -> None:
         decode("c1", payload)
 
 
-def test_a_request_for_a_vote_of_an_older_release_is_not_a_transfer() -> None:
+def test_a_request_for_a_vote_without_the_last_field_is_not_a_transfer() -> None:
     asked = decode("c1", pack([5, "c1", 4, 9, 3]))
     assert asked == {"type": "request_vote", "term": 4, "last_log_index": 9, "last_log_term": 3, "transfer": False}
 

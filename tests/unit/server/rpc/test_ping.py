@@ -20,7 +20,7 @@ def node() -> SimpleNamespace:
     )
 
 
-def test_older_agents_get_only_the_fields_that_they_know(node: SimpleNamespace) -> None:
+def test_agents_get_only_the_fields_that_they_ask_for(node: SimpleNamespace) -> None:
     assert [Pings(node).response(n) for n in range(3)] == [(True, 20), (True, 20, True), (True, 20, True, False)]
 
 

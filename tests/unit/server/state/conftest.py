@@ -32,7 +32,7 @@ def log() -> Log:
 
 @pytest.fixture
 def early_log() -> Log:
-    """Of a cluster that has just been founded, or has a server of the first release."""
+    """The log of a cluster at the first feature level, as in a journal of the first release."""
     return _founded()
 
 

@@ -22,7 +22,7 @@ def test_fields_of_newer_servers_are_dropped(kind: Any) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_fields_missing_from_older_servers_get_defaults(kind: Any) -> None:
+def test_fields_missing_from_stored_rows_get_defaults(kind: Any) -> None:
     required = tuple(f"{name}-value" for name in kind._fields if name not in kind._field_defaults)
     assert read_row(kind, required) == kind(*required)
     if required:

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from rostra.server.backup.dump import DumpReader, load_dump
 from rostra.server.state.access.acl import BeginAcls, SetPolicy
 from rostra.server.state.history import commands, rollback
 from rostra.server.state.history.commands import (
@@ -167,12 +166,6 @@ def test_history_of_policies_begins_with_existing_data_and_follows_a_restore(
     restore(log, snapshot, keep)
     assert [row.title for row in log.ask(Versions(POLICY, "p")).values()] == names
     assert bool(log.store.tables.gaps_of(POLICY)) == (not keep)
-
-
-def test_history_is_not_restored_while_a_server_is_older(log: Log) -> None:
-    log.do(BeginHistory())
-    assert load_dump([saved(log)], DumpReader(6)).has_history
-    assert b"history-" not in b"".join(DumpReader(5).feed(saved(log)))
 
 
 def test_version_from_after_its_snapshot_is_refused(log: Log) -> None:

@@ -23,10 +23,9 @@ from rostra.server.state.key_value.txn import (
     Transact,
     transact,
 )
-from rostra.server.state.required_level import NEEDS
 from rostra.wire.codec import Unknown, encode_value
 from rostra.wire.errors import BadRequest
-from rostra.wire.feature_level import Needs
+from rostra.wire.feature_level import LEVEL, Needs
 from tests.support.authorizers import Only
 from tests.support.state.log import Log
 
@@ -230,11 +229,11 @@ def test_each_part_needs_its_permission(log):
 def test_a_transaction_needs_the_level_of_the_newest_of_its_parts():
     class Newer:
         kind = "kv.newer"
-        since = 9
+        since = LEVEL
 
     needs = Needs((Transact, Newer))
-    assert needs.level("txn.apply", {"parts": (("kv.set", {}),)}) == 3
-    assert needs.level("txn.apply", {"parts": (("kv.set", {}), ("kv.newer", {}))}) == 9
+    assert needs.level("txn.apply", {"parts": (("kv.set", {}),)}) < LEVEL
+    assert needs.level("txn.apply", {"parts": (("kv.set", {}), ("kv.newer", {}))}) == LEVEL
 
 
 def test_the_rows_of_a_key_are_the_state_s(log):
@@ -252,14 +251,6 @@ def test_read_only_transaction_skips_a_limited_number_of_unreadable_keys(log, mo
     assert "keys that the token may not read" in error
 
 
-@pytest.mark.parametrize(
-    ("parts", "level"),
-    [([LookAtKey("a")] * 64, 3), ([LookAtKey("a")] * 65, 4), ([LookAtKey("a", or_empty=True)], 4)],
-)
-def test_large_transactions_and_get_or_empty_need_feature_level_4(parts, level):
-    assert NEEDS.level(*encode_value(transact(parts))) == level
-
-
-def test_unmarked_transaction_keeps_the_limit_of_older_servers():
+def test_unmarked_transaction_keeps_the_limit_of_stored_entries():
     with pytest.raises(BadRequest, match="65 > 64"):
         Transact((("kv.delete", {"key": "a"}),) * 65).before_log(closing())

@@ -22,7 +22,7 @@ from rostra.server.backup.dump import DumpReader, load_dump
 from rostra.server.state.engine.snapshot import dump
 from rostra.server.state.mesh.config_entry import ChainEntries, ChangeEntries, ConfigEntries, all_entries
 from rostra.server.state.mesh.intention import DeleteIntention, IntentionsFor, SetIntention
-from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.errors import BadRequest
 from rostra.wire.feature_level import LEVEL
 from tests.support.authorizers import Only
 from tests.support.mesh_entries import (
@@ -227,23 +227,8 @@ def test_proxy_api_command_line_and_plan_decide_as_the_naive_model_does(log: Any
         before = entries
 
 
-def test_newer_fields_of_gateways_wait_for_level_4(early_log, log):
-    route = {"Kind": "tcp-route", "Name": "r", "Services": [{"Name": "db", "Limits": {"MaxConnections": 1}}]}
-    with pytest.raises(Conflict, match="tcp-route/r: Limits needs level 4"):
-        ChangeEntries((route,)).before_log(SimpleNamespace(tables=early_log.store.tables))
-    assert log.do(ChangeEntries((route,)).before_log(SimpleNamespace(tables=log.store.tables)))
-
-
-def test_closing_stale_connections_waits_for_level_8(early_log):
-    resolver = {"Kind": "service-resolver", "Name": "db", "CloseStaleConnections": True}
-    with pytest.raises(Conflict, match="service-resolver/db: CloseStaleConnections needs level 8"):
-        ChangeEntries((resolver,)).before_log(SimpleNamespace(tables=early_log.store.tables))
-
-
-def test_zero_consecutive_failures_are_stored_from_level_8_on() -> None:
+def test_zero_consecutive_failures_are_stored() -> None:
     limits = {"PassiveHealthCheck": {"Consecutive5xx": 0}}
     command = ChangeEntries((entry("tcp-route", "r", Services={"Name": "db", "Limits": limits}),))
-    (stored,) = command.before_log(SimpleNamespace(tables=SimpleNamespace(level=8))).writes
+    (stored,) = command.before_log(SimpleNamespace(tables=SimpleNamespace(level=LEVEL))).writes
     assert stored["Services"][0]["Limits"] == limits
-    (stored,) = command.before_log(SimpleNamespace(tables=SimpleNamespace(level=7))).writes
-    assert stored["Services"][0]["Limits"] == {"PassiveHealthCheck": {}}

@@ -59,7 +59,7 @@ def test_waiting_tcp_route_leaves_the_listener_to_another(log):
     assert "Parents" not in log.ask(ProxyEntries("edge"))["tcp-route", "a"].entry
 
 
-def test_route_cannot_wait_beside_older_servers(early_log):
+def test_route_is_refused_on_replay_below_level_8(early_log):
     early_log.do(RaiseLevel(7))
     with pytest.raises(BadRequest, match='has protocol "tcp"'):
         early_log.do(ChangeEntries((route("web"),)))
