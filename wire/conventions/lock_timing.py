@@ -44,9 +44,8 @@ RESTART_UNIT_S = SILENCE_S - 1
 RESTART_S = RESTART_UNIT_S - 1
 LOCK_DELAY_DEFAULT_MS = 15_000
 
-#: The mode of a default barrier that may wait briefly for others, and the feature level of the servers that know it.
+#: The mode of a default barrier that may wait briefly for others.
 LEASE_MODE = "lease"
-LEASE_MODE_LEVEL = 11
 
 
 def lease_s(failure_timeout_s: float) -> float:

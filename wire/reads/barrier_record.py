@@ -14,8 +14,6 @@ from zlib import crc32
 
 #: The field of a server's hello that identifies its record. Another layout of the record needs another field name.
 HELLO_FIELD = "barrier_record_2"
-#: The feature level from which an agent is told about the record.
-RECORD_LEVEL = 5
 #: The socket that hands out the memory. It is in the same directory as the server's RPC socket.
 SOCKET_NAME = "lease.sock"
 

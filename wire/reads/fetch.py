@@ -20,8 +20,6 @@ slice ends. It answers at least one, and the agent sends the others again. Each 
 
 from __future__ import annotations
 
-#: The feature level of a server that knows the verb.
-FETCH_LEVEL = 5
 #: The limit on the reads of a request.
 READS_MAX = 64
 #: The limit on the size of each read.

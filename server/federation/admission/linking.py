@@ -40,7 +40,7 @@ from rostra.server.federation.admission.link_request import (
 from rostra.server.federation.admission.withdrawals import Withdrawals
 from rostra.server.federation.link.connections import LinkConnections
 from rostra.server.federation.link.ending import record_ending
-from rostra.server.federation.link.site_card import level_problem, link_fields
+from rostra.server.federation.link.site_card import card_problem, link_fields
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
@@ -349,7 +349,7 @@ class Linking:
     def fields(self, card: Any) -> tuple[str, dict[str, object]]:
         """Return the name and the fields of the link to the site with this card. Raises BadRequest or Conflict."""
         fields = link_fields(card)
-        if problem := level_problem(card["datacenter"], card["level"], self._node.tables.level):
+        if problem := card_problem(card["datacenter"], card, self._node.tables.level):
             raise Conflict(problem)
         return card["datacenter"], fields
 
