@@ -197,7 +197,7 @@ class Service:
     # -- from the agent -------------------------------------------------------------------------------------------
 
     def _instances(self, upstream: str) -> list[tuple[str, int]]:
-        where = f"/v1/health/connect/{quote(upstream, safe='')}?passing&cached&mesh="  # older agents apply `passing`
+        where = f"/v1/health/connect/{quote(upstream, safe='')}?passing&cached&mesh="  # Consul applies `passing`
         rows = self._ask(where + PREFERRED) or self._ask(where + USABLE)
         drawn = random.sample(rows, min(len(rows), INSTANCES_TRIED_MAX))
         return [(row["Service"]["Address"] or row["Node"]["Address"], row["Service"]["Port"]) for row in drawn]
@@ -233,7 +233,7 @@ class Service:
         return _Credentials(made_of, _service(leaf["ServiceURI"]), server, client)
 
     def _mesh_settings(self, known: _Credentials | None) -> dict[str, Any]:
-        """Return the `Anchors` of linked sites, and the `TLS` of the mesh. An older agent has neither."""
+        """Return the `Anchors` of linked sites, and the `TLS` of the mesh. Consul's agent has neither."""
         try:
             return dict(self._request("/v1/agent/connect/ca/site-roots", None))
         except AgentError:

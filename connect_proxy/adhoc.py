@@ -110,7 +110,7 @@ class AdHocSource(Source):
         leaf = self._get(f"/v1/agent/connect/ca/leaf/{name}")
         prefix = str(leaf["ServiceURI"]).rpartition("/svc/")[0]
         rules, default_allow = self._intentions(name) if plan.listen else ((), False)
-        with suppress(AgentError):  # an older agent has no such route
+        with suppress(AgentError):  # Consul's agent has no such route
             self._tls = self._get("/v1/agent/connect/ca/site-roots").get("TLS", {})
         return ProxySnapshot(
             proxy_id=f"{plan.service}-proxy",
@@ -130,7 +130,7 @@ class AdHocSource(Source):
 
     def _upstream(self, name: str, bind: Address, uri_prefix: str) -> Upstream:
         try:
-            where = f"/v1/health/connect/{quote(name, safe='')}?passing=1&mesh="  # older agents apply `passing`
+            where = f"/v1/health/connect/{quote(name, safe='')}?passing=1&mesh="  # Consul applies `passing`
             instances = self._get(where + PREFERRED) or self._get(where + USABLE)
         except Forbidden as error:
             if "Permission denied" not in str(error):

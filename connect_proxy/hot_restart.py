@@ -32,7 +32,7 @@ HEARTBEAT_S: Final = 1.0
 HANDSHAKES_S: Final = 2.0
 #: The connections of a retired process, or of a listener that has moved to another proxy, are closed after this long.
 RETIRED_S_MAX: Final = 24 * 3600.0
-#: The drain time after the removal of a listener. Earlier releases also apply it after a handover.
+#: The drain time after the removal of a listener.
 DRAIN_S: Final = 60.0
 #: The steps of moving a listener. SHARE: let Envoy listen too. RELEASE: send all new connections to Envoy. JOIN: listen
 #: beside Envoy, and take all new connections.

@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from rostra.acl import intention
 from rostra.acl.identity import BadIdentity, ServiceIdentity, is_of_datacenter, parse
 from rostra.connect_proxy.session import Dial, Edge, Refusal
@@ -23,8 +21,6 @@ from rostra.connect_proxy.tls import PeerCertificate
 from rostra.runtime.caches.limited_map import LimitedMap
 
 _DECISIONS_KEPT_MAX: Final = 4096
-#: The lowest precedence of an intention whose destination is the service itself rather than '*'.
-_EXACT_DESTINATION: Final = 7
 _UNIDENTIFIED: Final = Edge()
 #: The longest that a handshake waits for the outcome of others at `MaxInboundConnections`.
 TURN_WAIT_S: Final = 1.0
@@ -91,22 +87,12 @@ def decide(snapshot: ProxySnapshot, source: str, trust_domain: str = "") -> Deci
     if snapshot.denial_cause:
         return Decision(False, origin=origin, refusal=snapshot.denial_cause)
     named = (rule for rule in (*snapshot.intentions, *snapshot.peer_intentions) if rule.source in those)
-    rules = [_with_destination(rule, here) for rule in named if intention.applies(rule, origin)]
+    rules = [rule for rule in named if intention.applies(rule, origin)]
     decision = intention.decide(source, here, rules, snapshot.default_allow, origin)
     winner = decision.winner
     if not isinstance(winner, Rule):
         return Decision(decision.allowed, origin=origin, refusal=intention.NOT_EXPORTED * origin.is_shut_out)
     return Decision(decision.allowed, winner, tuple(rule for rule in rules if rule is not winner), origin=origin)
-
-
-def _with_destination(rule: Rule, here: str) -> Rule:
-    """Return the intention with its destination filled in, because agents older than 0.1.0 omit that field.
-
-    The destination is '*' or this proxy's service, depending on the intention's precedence.
-    """
-    if rule.destination:
-        return rule
-    return replace(rule, destination=intention.ANY if 0 < rule.precedence < _EXACT_DESTINATION else here)
 
 
 @dataclass(slots=True, eq=False)

@@ -34,7 +34,7 @@ PORTS_MAX: Final = 64
 PRIORITIES_MAX: Final = 64
 WEIGHT_MAX: Final = 65535
 SOCKET_MODE: Final = 0o600
-#: The host of a listener that is a Unix socket. No TCP socket can bind it, so an older proxy opens no port instead.
+#: The host of a listener that is a Unix socket. No TCP socket can bind it, so no port is opened by mistake.
 NO_HOST: Final = "ff00::"
 #: The suffix of the TLS server name by which a caller requests a named port.
 PORT_SUFFIX: Final = ".port.consul"
@@ -152,8 +152,7 @@ class TlsSettings(Part, frozen=True):
 class Rule(Part, frozen=True):
     """One intention whose destination is this service or '*'.
 
-    `acl/intention.py` decides which intention applies if several match. `destination` is "" if the agent is older than
-    0.1.0.
+    `acl/intention.py` decides which intention applies if several match.
     """
 
     source: Name
@@ -237,7 +236,7 @@ class Upstream(Part, frozen=True):
     """A service that the application reaches through a listener of this proxy.
 
     An upstream that can lead to other sites has `priorities`, which replace `identity`, `server_name` and `endpoints`.
-    `endpoints` has only local instances, so an older proxy never dials another site.
+    `endpoints` has only local instances.
     """
 
     name: Name
@@ -297,7 +296,6 @@ class ProxySnapshot(Part, frozen=True):
     ports: Annotated[tuple[NamedPort, ...], Meta(max_length=PORTS_MAX)] = ()  # on the host of `local`
     public_handover: Note = ""  # as that of an upstream
     envoy_user_id: Count = field(name="EnvoyUserID", default=0)  # set during a handover
-    #: A proxy of an earlier release ignores the next four fields, and so refuses callers from other sites.
     sites: Annotated[tuple[Site, ...], Meta(max_length=SITES_MAX)] = ()
     #: The roots of `sites` with name constraints, for verifying callers: see runtime/tls/anchors.py.
     site_anchors: Annotated[tuple[Pem, ...], Meta(max_length=SITES_MAX * ROOTS_MAX)] = ()

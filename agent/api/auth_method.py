@@ -123,9 +123,8 @@ async def set_method(request: Request, agent: Agent) -> Response:
         "max_ttl_ms": ttl_ms,
         "locality": body["token_locality"],
         "config": config,
+        "token_name_format": body["token_name_format"],
     }
-    if body["token_name_format"]:  # omitted if empty, because older servers do not know the field
-        given["token_name_format"] = body["token_name_format"]
     if before is not None and given["type"] != before.type:
         raise HttpError(500, "the Type field of an Auth Method is immutable")
     if problem := problem_of(MethodRow(name, **given)):

@@ -55,8 +55,6 @@ from rostra.mesh.fields import (
     Type,
     dotted,
 )
-from rostra.mesh.jwt_requirements import effect_on_older_agents
-from rostra.mesh.kinds.extensions import extensions_in, has_newer_arguments
 from rostra.mesh.kinds.gateways import filter_of_level_12
 from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL, TEXT
 from rostra.mesh.kinds.routing import datacenters_of, peers_of, subsets_named
@@ -196,9 +194,8 @@ async def _change(request: Request, agent: Agent, command: ChangeEntries) -> boo
     titles = {named.lower() for named in (*map(title, command.writes), *command.deletes, *(command.cas or ()))}
     stored: list[Json] = []
     if not any(map(has_peer_sources, command.writes)) and any(named.startswith(f"{INTENTIONS}/") for named in titles):
-        with suppress(BadRequest):  # the servers are too old to have any
-            rows = (await agent.results.fetch(PeerIntentions(), token=request.token)).rows
-            stored = [read_row(ConfigEntryRow, row).entry for key, row in rows.items() if "/".join(key) in titles]
+        rows = (await agent.results.fetch(PeerIntentions(), token=request.token)).rows
+        stored = [read_row(ConfigEntryRow, row).entry for key, row in rows.items() if "/".join(key) in titles]
     done = await write(agent.servers, command.replacing(stored), request.caller)
     if done and not all(is_site_entry(named.partition("/")[0]) for named in titles):
         request.revoked = SOME_ACCESS
@@ -339,14 +336,8 @@ async def _warnings(request: Request, agent: Agent, written: Sequence[Json]) -> 
     return found[:ERRORS_MAX]
 
 
-#: The versions whose agents ignore Envoy extensions, and the TLS settings of the mesh in the built-in proxy.
-_BEFORE_EXTENSIONS = ("0.1.", "0.2.", "0.3.0.dev0")
-#: The versions whose agents may skip an extension that has newer arguments.
-_BEFORE_NEWER_ARGUMENTS = ("0.3.", "0.4.0.dev0")
-#: The versions whose agents may lack `Word` and `AllowPreflight`, and compare claims only as strings.
-_BEFORE_WORD = ("0.1.", "0.2.", "0.3.", "0.4.", "0.5.0.dev0")
 #: The versions whose agents lack `CORS`, `ClientNetworks`, `MaxRequestBytes` and `Compress`.
-_BEFORE_ROUTE_FILTERS = tuple(f"0.{minor}." for minor in range(1, 8))
+_BEFORE_ROUTE_FILTERS = "0.7."
 
 
 async def _warnings_of_entry(request: Request, agent: Agent, entry: Json) -> list[str]:
@@ -364,11 +355,10 @@ async def _warnings_of_entry(request: Request, agent: Agent, entry: Json) -> lis
     federated = await federated_datacenters(rows) if names_sites else ()
     return [
         *map(str, remarks(entry, known.get, default_allow, federated)),
-        *_feature_level_warnings(agent, entry),
         *([ONLY_TCP] if asks_http and not agent.is_remote and not agent.proxies.has_envoy else ()),
         *await site_warnings(rows, datacenters_of(entry) - {agent.datacenter}, peers_of(entry)),
         *await unknown_peers(rows, entry),
-        *await _older_agent_warnings(rows, agent, entry),
+        *await _older_agent_warnings(rows, entry),
         *_mesh_tls_warnings(entry),
         *await _gateway_warnings(rows, entry),
         *_expiry_warnings(entry),
@@ -376,44 +366,20 @@ async def _warnings_of_entry(request: Request, agent: Agent, entry: Json) -> lis
     ]
 
 
-def _feature_level_warnings(agent: Agent, entry: Json) -> list[str]:
-    if agent.servers.server_hello.get("level") in range(8) and entries.without_zeros_of_level_8(entry) != entry:
-        return [f"{entries.field_of_level_8(entry)} is ignored below feature level 8: write it again after the upgrade"]
-    return []
-
-
-async def _older_agent_warnings(rows: Rows, agent: Agent, entry: Json) -> list[str]:
-    """Return a warning for each part of the entry that some agents are too old to apply."""
-    found = []
-    if extensions_in([entry]) or (entry["Kind"] == "mesh" and "TLS" in entry):
-        members = [read_row(MemberRow, row) for row in (await rows(Members())).values()]
-        if older := sorted(one.name for one in members if one.version.startswith(_BEFORE_EXTENSIONS)):
-            ignored = "TLS in the built-in proxy" if entry["Kind"] == "mesh" else "EnvoyExtensions"
-            found.append(
-                f"agents before 0.3.0 ignore {ignored}: upgrade {len(older)} of them, such as {', '.join(older[:5])}"
-            )
-        others = (one for one in members if one.name != agent.node_name)
-        older = sorted(one.name for one in others if one.version.startswith(_BEFORE_NEWER_ARGUMENTS))
-        if older and any(map(has_newer_arguments, entry.get("EnvoyExtensions", ()))):
-            found.append(
-                "agents before 0.4.0 may skip builtin/ext-authz with these arguments, and then check no request: "
-                f"upgrade {len(older)} of them, such as {', '.join(older[:5])}"
-            )
-    if effect := effect_on_older_agents(entry):
-        members = [read_row(MemberRow, row) for row in (await rows(Members())).values()]
-        others = (one for one in members if one.name != agent.node_name and one.status != "left")
-        if older := sorted(one.name for one in others if one.version.startswith(_BEFORE_WORD)):
-            found.append(f"agents before 0.5.0 {effect}: check {len(older)} of them, such as {', '.join(older[:5])}")
-    if filter_of_level_12(entry):
-        members = [read_row(MemberRow, row) for row in (await rows(Members())).values()]
-        if older := sorted(
-            one.name for one in members if one.status != "left" and one.version.startswith(_BEFORE_ROUTE_FILTERS)
-        ):
-            found.append(
-                "agents before 0.8.0 close what has ClientNetworks or MaxRequestBytes, and ignore CORS and Compress: "
-                f"upgrade those that run the gateway; there are {len(older)}, such as {', '.join(older[:5])}"
-            )
-    return found
+async def _older_agent_warnings(rows: Rows, entry: Json) -> list[str]:
+    """Return a warning if some agents are too old to apply the entry's filters."""
+    if not filter_of_level_12(entry):
+        return []
+    members = [read_row(MemberRow, row) for row in (await rows(Members())).values()]
+    older = sorted(
+        one.name for one in members if one.status != "left" and one.version.startswith(_BEFORE_ROUTE_FILTERS)
+    )
+    if not older:
+        return []
+    return [
+        "agents before 0.8.0 close what has ClientNetworks or MaxRequestBytes, and ignore CORS and Compress: "
+        f"upgrade those that run the gateway; there are {len(older)}, such as {', '.join(older[:5])}"
+    ]
 
 
 def _mesh_tls_warnings(entry: Json) -> list[str]:
@@ -504,8 +470,8 @@ def _chain_json(service: str, chain: Json, find: entries.Find, options: Options)
 
 
 async def _trust_domains(request: Request) -> tuple[tuple[str, str], ...]:
-    """Return each federated datacenter with its trust domain. There is none if the servers are too old to say."""
-    with suppress(BadRequest, Denied):
+    """Return each federated datacenter with its trust domain. There is none if the token is refused."""
+    with suppress(Denied):
         result = await request.reads.rows(SiteTrusts(), may_cache=True)
         sites = (read_row(SiteTrustRow, row) for row in result.rows.values())
         return tuple(sorted((site.site, site.trust_domain) for site in sites if not site.is_peer))

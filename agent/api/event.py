@@ -26,8 +26,6 @@ from rostra.wire.values.pattern import pattern
 
 #: The event of `rostra exec`. It is listed only if requested by name, which only agents do.
 _OF_EXEC = "_rexec"
-#: An `?index` below this is a Raft index, which earlier releases returned. An event ID's index is almost always larger.
-_STATE_INDEX_MAX = 1 << 40
 _ID = re.compile(rb'\{"ID":"([^"]*)"')
 #: (id, tags) of each service of this agent.
 Services = tuple[tuple[str, tuple[str, ...]], ...]
@@ -70,8 +68,7 @@ async def every(request: Request, agent: Agent) -> Response:
     response.headers["X-Rostra-Start-Index"] = str(start_index or reads.index)
     index = _index_of(response.body)
     response.headers["X-Consul-Index"] = str(index)
-    if index == reads.options.index or not 1 < reads.options.index < _STATE_INDEX_MAX:
-        reads.own_index = index
+    reads.own_index = index
     return response
 
 

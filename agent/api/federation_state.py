@@ -16,7 +16,6 @@ from rostra.server.state.federation.imported import ImportedGateways
 from rostra.server.state.federation.mesh_gateway import MeshGateways
 from rostra.server.state.federation.site_trust import SiteTrustRow, SiteTrusts
 from rostra.server.state.mesh.ca import Roots
-from rostra.wire.errors import BadRequest, Conflict
 
 #: The index comes from the CA's roots, which are public and rarely change. None of their rows is shown.
 _EMPTY_LIST = Shape(lambda key, row: None).view("list", keep=lambda key, row: False)
@@ -53,14 +52,10 @@ def _state(datacenter: str, gateways: list[Json]) -> Json:
 
 async def _gateways(request: Request, agent: Agent) -> dict[str, list[Json]]:
     """Return the gateways of each datacenter that has any."""
-    try:
-        trusts = await request.reads.rows(SiteTrusts())
-        sites = (read_row(SiteTrustRow, row) for row in trusts.rows.values())
-        others = sorted(site.site for site in sites if not site.is_peer)
-        found = await request.reads.all(MeshGateways(), *map(ImportedGateways, others))
-    except (BadRequest, Conflict):  # the servers are older than mesh gateways
-        await request.reads.rows(Roots())  # for an index
-        return {}
+    trusts = await request.reads.rows(SiteTrusts())
+    sites = (read_row(SiteTrustRow, row) for row in trusts.rows.values())
+    others = sorted(site.site for site in sites if not site.is_peer)
+    found = await request.reads.all(MeshGateways(), *map(ImportedGateways, others))
     named = zip((agent.datacenter, *others), found, strict=True)
     return {name: [*map(instance_json, one.rows.values())] for name, one in named if one.rows}
 

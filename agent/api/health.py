@@ -1,7 +1,7 @@
 """`/v1/health/`: service instances with their checks, and checks by node, service or state.
 
 The agent applies filters such as `?passing` itself, to the query results that it has cached. The servers select by
-check status and `?node-meta`. The agent applies those too, because older servers and a peer's imports send all rows.
+check status and `?node-meta`. The agent applies those too, because a peer's imports send all rows.
 """
 
 from __future__ import annotations

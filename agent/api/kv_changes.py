@@ -16,7 +16,6 @@ import orjson
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
-from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.reading.read_headers import anonymous
 from rostra.agent.http.reading.read_options import blocking_wait_s
@@ -25,7 +24,6 @@ from rostra.agent.views.api_json import dump_kv
 from rostra.server.state.key_value.kv import PrefixIndex
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.methods.kv import KV_CHANGES, PAGE_KEYS_MAX, ChangesPage, ChangesRequest
-from rostra.wire.reasons import Reason
 
 #: The pause after a write that was not for this client, such as one of a key that it may not read.
 _PAUSE_S = 0.1
@@ -76,12 +74,7 @@ def _arguments(request: Request) -> ChangesRequest:
 
 
 async def _read_page(request: Request, agent: Agent, asked: ChangesRequest) -> ChangesPage:
-    try:
-        return await agent.servers.call(KV_CHANGES, asked, caller=request.caller)
-    except BadRequest as e:
-        if e.reason is Reason.UNKNOWN_REQUEST:
-            raise HttpError(501, f"change-only watches need newer servers: upgrade {agent.datacenter}") from None
-        raise
+    return await agent.servers.call(KV_CHANGES, asked, caller=request.caller)
 
 
 async def _wait_beyond(watch: Live[object], index: int, deadline: float) -> None:

@@ -18,11 +18,10 @@ from rostra.runtime.clocks.wall_clock import show_time
 from rostra.server.state.engine.rows import read_row
 from rostra.server.state.federation.link import LinkRow, Links
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.errors import BadRequest
 from rostra.wire.methods import Method, Reply, RequestOf
 from rostra.wire.methods import Request as Arguments
 from rostra.wire.methods.links import LINK_ACCEPT, LINK_ESTABLISH, LINK_REMOVE, LINK_TOKEN_CREATE, LinkTokenRequest
-from rostra.wire.reasons import Reason
 from rostra.wire.values.address import host_port
 from rostra.wire.values.durations import MILLISECOND
 
@@ -81,8 +80,6 @@ async def remove(request: Request, agent: Agent) -> Response:
     name = request.require("name", "Missing datacenter name")
     force = is_on(request, "force")
     effects = await call_once(agent, LINK_REMOVE, {"name": name, "force": force}, request.caller)
-    if not isinstance(effects, dict):
-        return json_response(True)
     lists = {"X-Rostra-Removed-Links": effects["removed"], "X-Rostra-Warnings": effects["remaining"]}
     return json_response(True, headers={header: json.dumps(lines) for header, lines in lists.items() if lines})
 
@@ -90,13 +87,8 @@ async def remove(request: Request, agent: Agent) -> Response:
 async def call_once(
     agent: Agent, method: Method[Arguments, Reply], arguments: RequestOf[Arguments], caller: Caller
 ) -> Reply:
-    """Call a method once. Raises Conflict if the server is too old to know it."""
-    try:
-        return await agent.servers.call(method, arguments, caller=caller, timeout_s=ATTEMPT_S, once=True)
-    except BadRequest as e:
-        if e.reason is Reason.UNKNOWN_REQUEST:
-            raise Conflict("links need feature level 5: upgrade all servers of this datacenter") from None
-        raise
+    """Call a method that must not be repeated."""
+    return await agent.servers.call(method, arguments, caller=caller, timeout_s=ATTEMPT_S, once=True)
 
 
 def _json(key: Key, fields: Row) -> dict[str, object]:

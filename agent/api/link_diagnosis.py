@@ -6,10 +6,8 @@ import asyncio
 
 from rostra.acl.authorizer import Authorizer
 from rostra.agent.cluster.interface import Servers
-from rostra.agent.cluster.sites.datacenters import LINKS_LEVEL
 from rostra.agent.cluster.sites.replication import replication_status
 from rostra.agent.context import Agent
-from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.replication import OTHER_PRIMARY, UNREACHABLE, Json, failure_json, replication_json
@@ -18,7 +16,7 @@ from rostra.server.state.federation.imported import ImportStatus, ImportStatuses
 from rostra.server.state.federation.link import ACTIVE, LINKS_MAX, LinkRow, Links
 from rostra.server.state.federation.primary import Primary, PrimaryRow
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.errors import RostraError
 from rostra.wire.methods.links import LINK_SITE_STATE, SiteState
 
 #: The time limit of the concurrent requests to other sites and to the leader. `rostra doctor` waits 2 s in all.
@@ -29,10 +27,7 @@ async def diagnosis(request: Request, agent: Agent) -> Response:
     """Returns this datacenter's links, primary, replication, feature level, mesh gateways and local overrides,
     and at a primary the replication of each secondary. It needs `operator:read`, or `node:write` on the agent's node.
     """
-    try:
-        state = await agent.servers.call(LINK_SITE_STATE, {}, caller=request.caller)
-    except BadRequest:
-        raise HttpError(404, f"the servers do not support links, which need feature level {LINKS_LEVEL}") from None
+    state = await agent.servers.call(LINK_SITE_STATE, {}, caller=request.caller)
     links = list(agent.datacenters.links().values())
     secondaries, replication, of_secondaries, import_problems = await asyncio.gather(
         _secondaries(agent, state["primary"]),
@@ -50,8 +45,7 @@ async def diagnosis(request: Request, agent: Agent) -> Response:
             "FollowerReplication": of_secondaries,
             "BlockedTokens": state["blocked_tokens"],
             "LocalDenies": state["local_denies"],
-            "OutdatedNodes": [name if request.can.node_read(name) else "" for name in state.get("outdated_nodes", ())],
-            "Gateways": state.get("gateways", {}),
+            "Gateways": state["gateways"],
             "Links": [_link(row, state, import_problems.get(row.name, "")) for row in links],
         }
     )
@@ -123,7 +117,7 @@ async def _ask(servers: Servers, caller: Caller, primary: str) -> Json | None:
         return failure_json(UNREACHABLE, primary, f"its leader did not respond within {ASK_S:g} s")
     except RostraError as e:
         return failure_json(UNREACHABLE, primary, e.message)
-    return None if status is None else replication_json(status)
+    return replication_json(status)
 
 
 async def _secondaries(agent: Agent, primary: str) -> list[str] | None:

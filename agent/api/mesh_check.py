@@ -18,8 +18,6 @@ from rostra.mesh.chain import Options
 from rostra.mesh.fields import Json
 from rostra.mesh.flows import NAME_CHARS_MAX
 from rostra.server.state.engine.rows import ServiceRow
-from rostra.server.state.federation.outdated_nodes import outdated_name
-from rostra.server.state.membership.cluster import Members
 from rostra.server.state.mesh.ca import Roots
 from rostra.wire.errors import BadRequest, NotFound, Timeout
 
@@ -41,8 +39,6 @@ async def mesh_check(request: Request, agent: Agent) -> Response:
 
     def compute(watched: WatchSet) -> Json:
         found: Json = {"Sites": linked_sites(watched), "Gateways": gateway_counts(watched, "")}
-        if proxy is None and found["Sites"] and request.query.get("destination"):
-            found["OutdatedNodes"] = watched.each(Members(), outdated_name)
         domain = watched.rows(Roots()).get("", ("",))[0]
         if proxy is None or not domain:
             return found

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
 from typing import Any
 
 import orjson
 
-from rostra.agent.api.federation_state import empty_list
 from rostra.agent.api.link import call_once
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.sites.wan_join import rpc_address
@@ -37,7 +35,6 @@ from rostra.wire.methods.peering import (
     PeeringTokenRequest,
     StreamStatus,
 )
-from rostra.wire.reasons import Reason
 from rostra.wire.values.address import host_port
 
 _OF_BOTH = (
@@ -87,10 +84,6 @@ async def delete_peering(request: Request, agent: Agent) -> Response:
 
 async def peerings(request: Request, agent: Agent) -> Response:
     """Lists the peerings. A blocking query returns when a state changes, but not for a change of `StreamStatus`."""
-    return await _or_empty(request, agent, _list_peerings(request, agent))
-
-
-async def _list_peerings(request: Request, agent: Agent) -> Response:
     response = await request.reads.answer(Peerings(), _PEERING.all)
     return await _with_streams(request, agent, response, "")
 
@@ -99,7 +92,7 @@ async def peering(request: Request, agent: Agent) -> Response:
     """Returns a peering. Needs `peering:read`."""
     name = request.require("name", "Must specify a name to fetch.")
     view = _PEERING.view(name, keep=lambda key, row: key == name)
-    response = await _or_empty(request, agent, request.reads.answer(Peerings(), view))
+    response = await request.reads.answer(Peerings(), view)
     if response.body == b"[]":
         return text_response(f'Peering not found for "{name[:64]}"', status=404)
     return await _with_streams(request, agent, response, name)
@@ -126,17 +119,7 @@ async def _with_streams(request: Request, agent: Agent, response: Response, name
 
 async def exported_services(request: Request, agent: Agent) -> Response:
     """Lists the services that `exported-services` exports, with `*` expanded, and their peers. Needs `mesh:read`."""
-    return await _or_empty(request, agent, _list_exports(request))
-
-
-async def _list_exports(request: Request) -> Response:
     return json_response({"Service": name, "Consumers": {"Peers": peers}} for name, peers in await _exports(request))
-
-
-async def _list_exported_names(request: Request) -> Response:
-    peer = request.query.get("peer")
-    exported = each_in_slices(await _exports(request))
-    return json_response({"Name": name} async for name, peers in exported if not peer or peer in peers)
 
 
 async def _exports(request: Request) -> list[tuple[str, list[str]]]:
@@ -157,15 +140,13 @@ async def _exports(request: Request) -> list[tuple[str, list[str]]]:
 
 async def exported_to_peer(request: Request, agent: Agent) -> Response:
     """Lists the names of the services that are exported to `peer`, as Consul's UI and CLI read them."""
-    return await _or_empty(request, agent, _list_exported_names(request))
+    peer = request.query.get("peer")
+    exported = each_in_slices(await _exports(request))
+    return json_response({"Name": name} async for name, peers in exported if not peer or peer in peers)
 
 
 async def imported_services(request: Request, agent: Agent) -> Response:
     """Lists the services that peers export to this cluster, and that the token may read."""
-    return await _or_empty(request, agent, _list_imports(request))
-
-
-async def _list_imports(request: Request) -> Response:
     links = await request.reads.rows(Links())
     others = frozenset(name for name, row in links.rows.items() if read_row(LinkRow, row).is_datacenter)
 
@@ -174,16 +155,6 @@ async def _list_imports(request: Request) -> Response:
         return one.is_exported and one.state == IMPORTED and one.site not in others
 
     return await request.reads.answer(ImportedServices(), _IMPORTED.view(others, keep=is_of_peer))
-
-
-async def _or_empty(request: Request, agent: Agent, response: Awaitable[Response]) -> Response:
-    """Return `response`, or an empty list if the server is too old to have peerings."""
-    try:
-        return await response
-    except BadRequest as e:
-        if e.reason is not Reason.UNKNOWN_REQUEST:
-            raise
-    return await empty_list(request, agent)
 
 
 def _peering_json(key: Key, row: Row) -> Json:

@@ -11,14 +11,13 @@ from rostra.agent.api import no_dc_route
 from rostra.agent.api.agent.conditions import may_diagnose
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import row_by_row
-from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.registration.registered import LocalService
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.conventions.refused_traffic import REFUSES_ALL, SERVER_DOWN, WARNING, WITHDRAWN
-from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError, Timeout
+from rostra.wire.errors import Denied, NoLeader, RostraError, Timeout
 from rostra.wire.methods.mesh import REFUSALS_LIST, REFUSED_TRAFFIC_LIST, RefusedTraffic
 from rostra.wire.values.shell import shell_words
 
@@ -45,7 +44,7 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
     """Lists the service instances that the servers refuse to register, each with the reason. The list has at most 64
     instances per node, and at most 256 in total from other nodes. An instance is shown only to callers with
     `service:read` and `node:read` on it. An empty `ServiceID` stands for the node and its own checks. `State` is
-    `absent`, `outdated` or `withdrawn`; with older servers it can be empty or missing.
+    `absent`, `outdated` or `withdrawn`.
 
     Beyond Consul: Consul shows the reason only in the log of the instance's agent.
     """
@@ -57,7 +56,7 @@ async def refused_registrations(request: Request, agent: Agent) -> Response:
     own = agent.sync.refused_rows() if agent.sync is not None and request.can.node_read(node) else []
     wanted = (row for row in own if service.lower() in ("", row[1].lower()))
     rows: list[tuple[str, ...]] = [(node, *row) for row in wanted if not row[0] or request.can.service_read(row[1])]
-    with suppress(BadRequest, NoLeader, Timeout):  # older server, or no leader: list only this node's
+    with suppress(NoLeader, Timeout):  # no leader: list only this node's
         reported = await agent.servers.call(REFUSALS_LIST, {"service": service}, caller=request.caller)
         rows += [row for row in reported if row[0] != node]
     return json_response([dict(zip(_FIELDS, row)) for row in sorted(rows)])
@@ -123,12 +122,9 @@ def _token_remedy(agent: Agent, service_id: str) -> str:
 async def refused_traffic(request: Request, agent: Agent) -> Response:
     """Lists the proxies that refuse traffic, withdrawn instances and failed servers, and then the proxies with other
     problems. `Problems` has at most 100 rows; `Refusals` and `Warnings` count all. A row needs `node:read` and
-    `service:read`, except on the socket in a server's data directory. With older servers, the status is 501.
+    `service:read`, except on the socket in a server's data directory.
     """
-    try:
-        found = await _ask_for_traffic(request, agent)
-    except BadRequest as error:
-        raise HttpError(501, f"the servers of {agent.datacenter} are too old for this list: {error.message}") from None
+    found = await _ask_for_traffic(request, agent)
     problems = [_traffic_json(*row[:5]) for row in found["rows"]]
     return json_response({"Problems": problems, "Refusals": found["refusals"], "Warnings": found["warnings"]})
 

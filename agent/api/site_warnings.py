@@ -13,7 +13,6 @@ from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import read_row
 from rostra.server.state.federation.imported import IMPORTED, ImportedService, ImportedServices
 from rostra.server.state.federation.link import ACCEPTED, LinkRow, Links
-from rostra.wire.errors import BadRequest
 
 Rows = Callable[[Query[object]], Awaitable[Mapping[Key, Row]]]
 
@@ -50,10 +49,7 @@ async def federated_datacenters(rows: Rows) -> set[str]:
 
 
 async def _links(rows: Rows) -> list[LinkRow]:
-    try:
-        return [read_row(LinkRow, row) for row in (await rows(Links())).values()]
-    except BadRequest:  # the servers are too old to have links
-        return []
+    return [read_row(LinkRow, row) for row in (await rows(Links())).values()]
 
 
 def _unknown(site: str, kind: str) -> str:

@@ -104,9 +104,8 @@ async def preview(request: Request, agent: Agent) -> Response:
     sites = to_json(reply["sites"])
     found: dict[str, object] = {"NeedsForce": reply["needs_force"], "KeepsDataOf": reply["kept"], "Sites": sites}
     found["Revoked"] = reply.get("revoked", [])
-    if "token_losses" in reply:  # an older server cannot tell
-        found["TokenLosses"] = [_loss_json(loss) for loss in reply["token_losses"]]
-        found["TokenLossCount"] = reply["token_loss_count"]
+    found["TokenLosses"] = [_loss_json(loss) for loss in reply["token_losses"]]
+    found["TokenLossCount"] = reply["token_loss_count"]
     return json_response(found)
 
 

@@ -16,9 +16,8 @@ from rostra.agent.http.time_range import time_range
 from rostra.agent.views.api_json import as_array, rfc3339
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.server.state.history.timeline import FLAP_DAMPING, HEALTH_GUARD, HEALTH_KINDS, KINDS, Entry
-from rostra.wire.errors import BadRequest, Conflict
+from rostra.wire.errors import BadRequest
 from rostra.wire.methods.timeline import ENTRIES_MAX, TIMELINE_READ, TimelineQuery
-from rostra.wire.reasons import Reason
 
 LIMIT = 200
 _HOLDERS = {FLAP_DAMPING: "flap damping", HEALTH_GUARD: "the health guard"}
@@ -69,12 +68,7 @@ async def _entries(
         raise BadRequest("deleted must be true or false")
     if request.query.has("deleted"):
         query["only_deleted"] = request.query.get("deleted") != "false"
-    try:
-        return Response(200, await _download(request, agent, query), {"Content-Type": JSON_TYPE})
-    except BadRequest as e:
-        if e.reason is Reason.UNKNOWN_REQUEST:
-            raise Conflict("the server is too old to keep a history: upgrade the servers of its datacenter") from None
-        raise
+    return Response(200, await _download(request, agent, query), {"Content-Type": JSON_TYPE})
 
 
 async def _download(request: Request, agent: Agent, query: TimelineQuery) -> bytes:

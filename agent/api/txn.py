@@ -30,7 +30,7 @@ from rostra.server.state.discovery.catalog import Deregister, Register
 from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, SetKey
 from rostra.server.state.key_value.txn import LOOKS, PARTS_MAX, LookAtCatalog, LookAtKey, LookAtTree, transact
 from rostra.wire.codec import encode_value
-from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError, TooLarge
+from rostra.wire.errors import BadRequest, Denied, RostraError, TooLarge
 from rostra.wire.methods.sessions import TXN_DENIED, TXN_READ, TxnErrors, TxnOutcome, TxnRead
 
 Given = dict[str, Any]  # the fields of an operation or of its object
@@ -112,17 +112,13 @@ async def _write(request: Request, agent: Agent, parts: list[object], *, is_abor
         if errors := await _denied(request, agent, parts):
             return errors, ()
         raise
-    except Conflict:
-        if not is_aborted:
-            raise
-        return (), ()  # until all servers are upgraded, only the invalid operations are reported
 
 
 async def _denied(request: Request, agent: Agent, parts: list[object]) -> TxnErrors:
     """Return (position, message) for each operation in `parts` that the caller has no permission for."""
     try:
         return await agent.servers.call(TXN_DENIED, {"parts": transact(parts).parts}, caller=request.caller)
-    except RostraError:  # the token is unknown, or the server is of an older version
+    except RostraError:  # the token is unknown
         return ()
 
 

@@ -32,7 +32,7 @@ from rostra.server.state.membership.cluster import Members
 from rostra.wire.errors import RostraError
 from rostra.wire.methods.acl import ACL_TOKEN
 from rostra.wire.methods.members import NodeName
-from rostra.wire.methods.status import UI_CERTIFICATE, UI_CHANGES, UI_DISKS, UI_SERVICES, SummaryRequest
+from rostra.wire.methods.status import UI_CERTIFICATE, UI_DISKS, UI_SERVICES, SummaryRequest
 
 _OUTPUT_CHARS_MAX = 200
 
@@ -127,14 +127,6 @@ async def members(request: Request, agent: Agent) -> Response:
     return await request.reads.answer(Members(), _MEMBER.all)
 
 
-async def changes(request: Request, agent: Agent) -> Response:
-    """Lists up to 200 changes from the last hour to the nodes, instances, health and configuration entries that the
-    caller may read.
-    """
-    found = await agent.servers.call(UI_CHANGES, {}, caller=request.caller)
-    return json_response([dict(zip(("AtMs", "What", "Kind", "Name", "Node", "Service"), row)) for row in found])
-
-
 async def disks(request: Request, agent: Agent) -> Response:
     """Returns the disk space of each responding server's data directory, by server ID. It needs `operator:read`."""
     found = await agent.servers.call(UI_DISKS, {}, caller=request.caller)
@@ -154,6 +146,5 @@ ROUTES = (
     Route("GET", "/v1/internal/page/totals", totals, at_servers, query=parameters("details")),
     Route("GET", "/v1/internal/page/problems", problems, at_servers, query=read_parameters()),
     Route("GET", "/v1/internal/page/members", members, at_servers, query=read_parameters()),
-    Route("GET", "/v1/internal/page/changes", changes, at_servers, query=parameters()),
     Route("GET", "/v1/internal/page/disks", disks, at_servers, query=parameters()),
 )

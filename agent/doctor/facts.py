@@ -91,7 +91,7 @@ class ServerStatus(NamedTuple):
     clock_off_s: float | None = None  # its clock is at least this far ahead of ours
     is_here: bool = False  # it is the server of this host
     near: tuple[tuple[str, str], ...] | None = None  # limits that it is close to, as (problem, fix)
-    has_leader: bool = False  # an older server does not say
+    has_leader: bool = False
     counts_us_as_server: bool = False
 
 
@@ -133,7 +133,7 @@ class SiteStatus(NamedTuple):
     local_denies: int = 0
     gateways: tuple[tuple[str, int, int], ...] = ()  # (site, healthy, all) of mesh gateways; this site is ""
     secondary_replication: tuple[tuple[str, Replication], ...] = ()  # at a primary: by secondary
-    outdated_nodes: tuple[str, ...] = ()  # too old for calls from other sites; "" if the token may not read the name
+    outdated_nodes: tuple[str, ...] = ()
 
 
 class OfflinePart(NamedTuple):
@@ -192,12 +192,12 @@ class AgentStatus(NamedTuple):
     migration: str = ""
     migration_problems: tuple[str, ...] = ()
     migration_skipped: str = ""
-    #: The conditions of the agent and the servers, as (description, remedy, is critical); None for an older agent.
+    #: The conditions of the agent and the servers, as (description, remedy, is critical); None if unread.
     conditions: tuple[tuple[str, str, bool], ...] | None = None
     conditions_skipped: str = ""
     #: Those conditions that name a server which is not current, as (problem, remedy).
     sick_servers: tuple[tuple[str, str], ...] = ()
-    #: None for an older agent, or for the reason in `offline_skipped`.
+    #: None for the reason in `offline_skipped`.
     offline: OfflineStatus | None = None
     offline_skipped: str = ""
     #: No configuration was found or given, and the defaults of -dev do not describe this agent.

@@ -462,7 +462,6 @@ TESTS = (
         "the services that are imported from each linked site are current, and fit its quota",
         "remove unused upstreams to that site; `rostra link status NAME` shows the quota",
         sites.of_site(links.import_problems),
-        notes=sites.site_notes(sites.outdated_nodes),
     ),
     Test(
         "mesh-gateways",

@@ -35,7 +35,6 @@ from rostra.runtime.tls.identity import NodeIdentity, has_certificate
 from rostra.runtime.tls.join_token import JoinToken, parse_join_token
 from rostra.runtime.tls.secret import is_loopback, local_secret_path, parse_secrets
 from rostra.wire.errors import BadRequest, RostraError
-from rostra.wire.reasons import Reason
 from rostra.wire.rpc import check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.dialing import retried_from_routed_address, set_source
@@ -194,15 +193,9 @@ async def _ask_all(
 
 async def _check_admission(address: str, identity: NodeIdentity, about: Mapping[str, object]) -> ServerStatus:
     try:
-        answer = await _greet(address, identity, "knock", about)
+        return await _greet(address, identity, "knock", about)
     except RostraError as e:
-        if e.reason is not Reason.UNKNOWN_PROTOCOL:  # a server before 0.2.0 has no admission check
-            return ServerStatus(address, refusal=e.message)
-        try:  # an older server records nothing for a bootstrap hello either
-            answer = await _greet(address, identity, "bootstrap", about)
-        except RostraError as e:
-            return ServerStatus(address, refusal=e.message)
-    return answer
+        return ServerStatus(address, refusal=e.message)
 
 
 @retried_from_routed_address
@@ -248,9 +241,7 @@ async def _greet(address: str, identity: NodeIdentity, protocol: str, about: Map
 
 
 def _near(told: Any) -> tuple[tuple[str, str], ...] | None:
-    """Parse a server's warnings about limits that it is close to. Return None if its version is too old to
-    report them.
-    """
+    """Parse a server's warnings about limits that it is close to. Return None if it has sent none."""
     try:
         return tuple((str(found)[:300], str(fix)[:300]) for found, fix, *_ in told[:16])
     except (TypeError, ValueError, KeyError):

@@ -36,7 +36,7 @@ from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.metrics import Metrics
 from rostra.wire.blocks import blocks_of
-from rostra.wire.errors import BadRequest, RostraError, Timeout
+from rostra.wire.errors import RostraError, Timeout
 from rostra.wire.methods.mesh import FLOWS_QUERIES, FLOWS_RESPOND, FlowBlocks, HostFlows
 from rostra.wire.transport.frames import RPC_FRAME_BYTES_MAX, unpack
 
@@ -56,7 +56,6 @@ _DENIALS_SAID_MAX = 16
 #: The same for flows that have reached a limit.
 _LIMITED_MAX = 256
 _AGAIN_S = 1.0
-_AGAIN_OF_OLD_SERVER_S = 60.0
 
 
 class FlowCollector:
@@ -265,12 +264,10 @@ class FlowCollector:
 
     async def _listen(self) -> None:
         while True:
-            try:
+            with suppress(RostraError):  # meanwhile, results list this host as silent
                 async with aclosing(self._servers.download(FLOWS_QUERIES, {})) as questions:
                     async for packed in questions:
                         self._tasks.start("answer about flows", self._tell(*unpack(packed)[:2]))
-            except RostraError as error:  # meanwhile, results list this host as silent
-                await asyncio.sleep(_AGAIN_OF_OLD_SERVER_S if isinstance(error, BadRequest) else 0)
             await asyncio.sleep(_AGAIN_S)
 
     async def _tell(self, number: int, fields: Any) -> None:

@@ -14,8 +14,8 @@ from rostra.runtime.storage.files import write_if_changed
 from rostra.wire.errors import BadRequest, Internal
 
 PORTS_MAX = 64
-#: Stored only if set, because earlier releases refuse unknown fields.
-_OF_LEVEL_7 = ("owns_ports", "moved_ports")
+#: A field that 0.7.0 stores, also after a rollback, but does not need.
+_UNUSED = "check_tokens"
 
 
 @dataclass(repr=False)
@@ -28,7 +28,6 @@ class Attachment:
     ports: list[Port] = field(default_factory=list)
     #: The tokens of relayed registrations, until Consul's catalog has accepted them.
     service_tokens: dict[str, str] = field(default_factory=dict)
-    check_tokens: dict[str, str] = field(default_factory=dict)  # only earlier releases use them
     #: IDs of the services whose sidecars this agent runs.
     sidecars: list[str] = field(default_factory=list)
     #: IDs of the services and checks that were copied. Only these are removed when Consul no longer has them.
@@ -45,10 +44,9 @@ class Attachment:
     def of(cls, given: dict[str, Any]) -> Attachment:
         """Validate the fields of a request or a file. Raises BadRequest."""
         try:
-            found = cls(**given)
+            found = cls(**{name: value for name, value in given.items() if name != _UNUSED})
             found.ports = [Port(*port) for port in found.ports]
             texts = [found.address, found.token, found.ca_pem, found.client_pem, *found.service_tokens.values()]
-            found.check_tokens = {}
             if not all(isinstance(text, str) for text in texts + found.sidecars + found.services + found.checks):
                 raise TypeError("expected a string")
             if any(number not in range(65536) for number in found.moved_ports.values()):
@@ -72,8 +70,7 @@ class Attachment:
         return found
 
     def encoded(self) -> bytes:
-        fields = {name: value for name, value in asdict(self).items() if value or name not in _OF_LEVEL_7}
-        return json.dumps(fields).encode()
+        return json.dumps(asdict(self)).encode()
 
 
 def store(file: Path, encoded: bytes) -> None:

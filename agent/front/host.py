@@ -36,7 +36,7 @@ from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.migration.front import RELAY_NETWORK, Port, with_grpc
 from rostra.runtime.migration.front_obstacles import to_detaching, to_unfronting
-from rostra.server.state.transfer.migration import FINAL, NOT_MIGRATING, BeginMigration
+from rostra.server.state.transfer.migration import FINAL, NOT_MIGRATING
 from rostra.wire.errors import BadRequest, Conflict, NotFound, RostraError
 
 COPY_EVERY_S = 0.5
@@ -119,11 +119,6 @@ class Host:
     async def attached(cls, parts: AgentParts, present: Host | None, given: Json, *, is_preview: bool) -> Host | None:
         """Attach the host, or update how it reaches Consul. Raises Conflict with all obstacles, before any change."""
         config = parts.agent.config
-        if 0 < config.max_feature_level < BeginMigration.since:  # an older release would ignore the attachment's file
-            raise Conflict(
-                f"a live migration needs level {BeginMigration.since}, and {config.node_name} has {config.hold}:"
-                " remove the setting and restart it"
-            )
         wanted = Attachment.of(given)
         context = await asyncio.to_thread(tls_context, wanted)
         if not (await Phases(parts.agent).fetch()).phase:
@@ -258,7 +253,7 @@ class Host:
             "unfront": self._unfront,
             "probe-before": partial(self._probes.before, service_id),
             "probe-after": partial(self._probes.after, service_id),
-            "own-ports": partial(self._own_ports.enable, self._agent.config),
+            "own-ports": self._own_ports.enable,
             "disown-ports": self._own_ports.disable,
             "release": self._release,
             "detach": self._detach,

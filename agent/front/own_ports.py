@@ -14,12 +14,8 @@ from yarl import URL
 
 from rostra.agent.front.attachment import Attachment
 from rostra.agent.front.consul import ConsulAgent
-from rostra.agent.settings.table import Config
 from rostra.runtime.migration.front import REDIRECTED, Port
-from rostra.wire.errors import Conflict, RostraError
-
-#: Earlier releases cannot read an attachment that has `owns_ports`.
-SINCE = 7
+from rostra.wire.errors import RostraError
 
 
 @dataclass
@@ -33,9 +29,7 @@ class OwnPorts:
     problems: list[str] = field(default_factory=list)
     _changing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    async def enable(self, config: Config) -> None:
-        if 0 < config.max_feature_level < SINCE:
-            raise Conflict(f"this needs feature level {SINCE}, and the agent has {config.hold}: finish the upgrade")
+    async def enable(self) -> None:
         self.attachment.owns_ports = True
         await self.save()
         await self.follow()

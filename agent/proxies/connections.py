@@ -29,7 +29,7 @@ from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import log as _log
 from rostra.server.state.engine.rows import ServiceRow
 from rostra.wire.bounds import CONNECTIONS_BYTES_MAX
-from rostra.wire.errors import BadRequest, RostraError
+from rostra.wire.errors import RostraError
 from rostra.wire.methods.mesh import CONNECTIONS_QUERIES, CONNECTIONS_RESPOND, HostConnections
 from rostra.wire.transport.frames import pack, unpack, unpack_first
 
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 #: A mesh gateway is left out, because it cannot see who calls.
 _KINDS = (SIDECAR, *GATEWAYS)
 _AGAIN_S = 1.0
-_AGAIN_OF_OLD_SERVER_S = 60.0
 _ROWS_MAX = 1000
 _OF_REPORT = ("direction", "source", "destination", "peer", "open", "bytes_sent", "bytes_received")
 COLUMNS = ("Proxy", "Direction", "Source", "Destination", "Peer", "Open", "BytesSent", "BytesReceived")
@@ -128,12 +127,10 @@ async def serve_connection_commands(agent: Agent) -> None:
         remove()
     async with Tasks("agent.connections") as tasks:
         while True:
-            try:
+            with suppress(RostraError):  # meanwhile, results list this host as silent
                 async with aclosing(agent.servers.download(CONNECTIONS_QUERIES, {})) as commands:
                     async for command in commands:
                         tasks.start("obey an order about connections", _obey(agent, *unpack(command)[:5]))
-            except RostraError as error:  # meanwhile, results list this host as silent
-                await asyncio.sleep(_AGAIN_OF_OLD_SERVER_S if isinstance(error, BadRequest) else 0)
             await asyncio.sleep(_AGAIN_S)
 
 

@@ -132,7 +132,7 @@ class Located(Struct, frozen=True):
 
 
 def _locality(row: Row) -> dict[str, str]:
-    """Return the region and zone of an instance. Rows from older servers have no locality field."""
+    """Return the region and zone of an instance. A row may end before its locality field."""
     node, service, _ = row
     found = dict(node[_META])
     for locality in (*node[_OF_NODE : _OF_NODE + 1], *service[_OF_SERVICE : _OF_SERVICE + 1]):

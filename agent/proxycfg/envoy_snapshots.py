@@ -220,7 +220,7 @@ class EnvoyProxy(FollowedProxy):
         intentions = watched.each(IntentionsFor(service), _intention) + access.intentions
         asked = [jwt for one in intentions for jwt in (one.jwt, *(p.get("JWT") for p in one.permissions)) if jwt]
         providers = sorted({provider["Name"].lower() for jwt in asked for provider in jwt["Providers"]})
-        entries = entries_in(watched.rows_if_supported(ProxyEntries(service, tuple(providers))))
+        entries = entries_in(watched.rows(ProxyEntries(service, tuple(providers))))
         config = {"protocol": protocol_of(service, entries.get)[0]}
         defaults = entries.get(("service-defaults", service.lower()), {})
         config |= snake(

@@ -38,8 +38,6 @@ from rostra.server.state.engine.rows import NodeRow, ServiceRow, read_row
 from rostra.server.state.federation.exports import NEVER_EXPORTED
 from rostra.server.state.federation.imported import ImportedGateways
 from rostra.server.state.federation.mesh_gateway import MeshGateways, MeshInstances, SiteExports, SiteExportsRow
-from rostra.server.state.federation.outdated_nodes import outdated_name
-from rostra.server.state.membership.cluster import Members
 from rostra.server.state.mesh.config_entry import ConfigEntries
 from rostra.wire.conventions.serving import DEFAULT_RULE, MeshRule
 from rostra.wire.values.address import is_address
@@ -130,13 +128,12 @@ def destinations(watched: WatchSet, previous: Mapping[str, Destination], rule: M
     closing = frozenset(name for (_, name), entry in resolvers.items() if CLOSE_STALE in entry)
     members = watched.each(MeshInstances(), _Members(subsets, rule, closing))
     closing = frozenset() if closing and watched.is_restored else closing
-    outdated = set(watched.each(Members(), outdated_name))
     inside: dict[str, dict[tuple[str, str], list[_Place]]] = {}
     terminating: dict[str, dict[tuple[str, str], list[_Place]]] = {}
     for member in members:
         its = (terminating if member.is_terminating else inside).setdefault(member.name, {})
         for variant, place in member.places.items():
-            its.setdefault(variant, []).extend([place] if member.node not in outdated else ())
+            its.setdefault(variant, []).append(place)
     for service, places in _outside(watched, terminating).items():  # such a gateway applies subsets itself
         inside.setdefault(service, {(subset, ""): places for subset in ("", *subsets.get(service, ()))})
     found = dict[str, Destination]()

@@ -194,8 +194,6 @@ class FollowedGateway:
 
 
 def _as_rostra_error(error: Exception, proxy_id: str) -> RostraError:
-    if isinstance(error, BadRequest):
-        return BadRequest(f"{error.message}; a mesh gateway needs servers that support feature level 5")
     if isinstance(error, ValueError):  # includes SnapshotError
         return BadRequest(f"no snapshot can be made for {proxy_id}: {error}")
     if isinstance(error, RostraError):

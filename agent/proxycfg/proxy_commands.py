@@ -16,7 +16,7 @@ from typing import Any
 
 from rostra.runtime.process.weak import weakly
 
-#: A proxy that has not reported within this time is stopped, or too old to support commands.
+#: A proxy that has not reported within this time is stopped.
 REPORT_S = 3.0
 
 

@@ -7,7 +7,7 @@ same effect, as does the end of a drain. `envoy/stream.py` and `envoy/ads.py` cl
 
 For a built-in proxy, a 403 response is not enough: it only rereads its token file and keeps its current configuration
 snapshot. So the agent first responds with 403, in case the file has a new token. Then it sends the "closed snapshot",
-which has no listeners and denies every source; proxies of earlier releases obey it too. After that, the proxy gets 403
+which has no listeners and denies every source. After that, the proxy gets 403
 until its token is accepted again.
 """
 

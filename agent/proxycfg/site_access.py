@@ -54,7 +54,7 @@ def site_of(row: Row) -> Site:
 
 def sites_of(watched: WatchSet) -> tuple[Site, ...]:
     """Return the linked sites whose roots are known. Call this within `watched.gather`."""
-    return watched.each(SiteTrusts(), site_of) if watched.rows_if_supported(SiteTrusts()) else ()
+    return watched.each(SiteTrusts(), site_of)
 
 
 def site_access(watched: WatchSet, service: str) -> SiteAccess:

@@ -89,15 +89,8 @@ class WatchSet:
         return self._watch(query).live.rows
 
     def rows_if_any(self, query: Query[object]) -> Mapping[Key, Row]:
-        """Return `rows(query)`, or no rows if the servers are too old for the query or the token may not run it."""
+        """Return `rows(query)`, or no rows if the servers refuse the query or the token."""
         return self._watch(query, is_optional=True).live.rows
-
-    def rows_if_supported(self, query: Query[object]) -> Mapping[Key, Row]:
-        """Return `rows(query)`, or no rows if the servers are too old for the query."""
-        live = self._watch(query, is_optional=True).live
-        if live.refusal is not None:
-            raise live.refusal.detached()
-        return live.rows
 
     def each(self, query: Query[object], make: Callable[[Row], T | None]) -> tuple[T, ...]:
         """Return `make(row)` for each row of the query, in key order, omitting None.

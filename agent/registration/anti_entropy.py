@@ -29,8 +29,6 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from msgspec import structs
-
 from rostra.agent.checks.check import CRITICAL, PASSING
 from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.interface import Key, Row, Servers
@@ -57,7 +55,7 @@ from rostra.server.state.engine.normalize import is_worse
 from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.wire.caller import Caller
 from rostra.wire.conventions.refusals import OF_NODE_MAX, TEXT_CHARS_MAX
-from rostra.wire.errors import Conflict, Denied, RostraError
+from rostra.wire.errors import Denied, RostraError
 from rostra.wire.methods.mesh import REFUSALS_REPORT
 
 if TYPE_CHECKING:
@@ -564,7 +562,6 @@ class AntiEntropy:
         self._failing_since: float | None = None
         self._failure = ""
         self._denied_since: float | None = None  # since when the servers refuse to read with the agent's token
-        self._omits_locality = False  # until the next full round, see `_send`
         self._is_token_denied = False  # the agent's token, by the watches
         self._sees_all = True  # False if the last direct read may have lacked rows
         self._written = _Written()
@@ -781,8 +778,8 @@ class AntiEntropy:
     async def _read(self, is_full: bool) -> NodeView:
         """Read this node's rows directly from the servers.
 
-        If ACLs hide rows from the agent's token, they are read with the node's key. An older server cannot do that.
-        With `is_full`, hidden rows then count as missing, so they are written again. Otherwise the agent's recent
+        If ACLs hide rows from the agent's token, they are read with the node's key. If that is refused too,
+        hidden rows count as missing with `is_full`, so they are written again. Without it, the agent's recent
         writes are applied to the result, so that a sync shortly after a full one can remove obsolete hidden rows.
         """
         token = self.tokens.agent
@@ -842,9 +839,6 @@ class AntiEntropy:
                 if checks[row.id].follows and row.id not in catalog.checks and row.service_id in catalog.services:
                     del published[row.id]
             ours = replace(ours, checks=published)
-        self._omits_locality &= not is_full
-        if self._omits_locality:
-            ours = replace(ours, services={i: row._replace(locality={}) for i, row in ours.services.items()})
         deferred = local.deferred_outputs(checks)
         # A denied agent token is shown as a refusal for the node, even if the node's row is up to date.
         compared = replace(catalog, node=None) if self._is_token_denied else catalog
@@ -964,23 +958,13 @@ class AntiEntropy:
         return None
 
     async def _send(self, command: Register | Deregister, caller: Caller) -> None:
-        """Send one command to the servers. If they refuse a service that has a `locality`, retry without that field.
-
-        Older servers do not support the field, and older agents silently dropped it. The retry keeps such services
-        registered during an upgrade. A denied deregistration of an instance is retried with the node's key.
-        """
+        """Send one command to the servers. A denied deregistration of an instance is retried with the node's key."""
         try:
             await self.servers.write(command, caller=caller)
         except Denied:
             service_id = command.service_id if isinstance(command, Deregister) else None
             if not service_id or not await own_node.deregister(self.servers, service_id):
                 raise
-        except Conflict:
-            if not isinstance(command, Register) or not command.service or "locality" not in command.service:
-                raise
-            service = {name: value for name, value in command.service.items() if name != "locality"}
-            await self.servers.write(structs.replace(command, service=service), caller=caller)
-            self._omits_locality = True
 
     def _token_for(self, service: LocalService | None) -> str:
         if service is None:  # the node itself, or a service that is gone: the agent may write its node

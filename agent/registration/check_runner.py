@@ -65,8 +65,6 @@ SIDECAR_SETTLES_S = 5.0
 #: The limit on changes that wait to be reported. The oldest are dropped.
 WAITING_MAX = 512
 REPORT_EVERY_S = 1.0
-#: The pause after an older server has refused a report. It logs each refusal.
-UNSUPPORTED_S = 60.0
 #: The outputs by which the catalog shows that a check of another node has no result yet.
 _NO_RESULT = (Gap.ABSENCE.value, Gap.REBOOT.value)
 #: The end of the output of an alias whose target has no output.
@@ -428,7 +426,7 @@ class HeldChanges:
             try:
                 await servers.call(TIMELINE_REPORT, {"now_ms": int(self._wall() * 1000), "changes": changes}, once=True)
             except BadRequest:
-                await asyncio.sleep(UNSUPPORTED_S)
+                pass  # a repetition would be refused too
             except RostraError:
                 continue
             while self._waiting and self._waiting[0] in changes:

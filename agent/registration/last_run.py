@@ -38,7 +38,7 @@ def read_gap(directory: Path) -> Gap:
     path = directory / FILE_NAME
     try:
         age_s = time.time() - path.stat().st_mtime
-    except OSError:  # an earlier release wrote no such file
+    except OSError:  # no run is recorded
         return Gap.RESTART
     with suppress(OSError):
         if damaged_files.read_expendable(path, _parse) == _boot_id():

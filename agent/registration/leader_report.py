@@ -44,4 +44,4 @@ class LeaderReport:
             except (NoLeader, Timeout):
                 pause_s = RETRY_S
             except RostraError:
-                pass  # an older server lacks the method
+                pass  # the next report follows at the usual time

@@ -29,7 +29,7 @@ R = TypeVar("R", NodeRow, ServiceRow, CheckRow)
 
 @contextmanager
 def unless_refused() -> Iterator[None]:
-    """Continue after the block if the server refuses a request, as an older one does. An outage is still raised."""
+    """Continue after the block if the server refuses a request. An outage is still raised."""
     try:
         yield
     except RostraError as error:

@@ -84,14 +84,14 @@ class ServiceToken(Struct, frozen=True):
         secret = str(uuid.uuid4())
         token = {"description": self.description, "identities": tuple(("service", name, ()) for name in self.names)}
         status = await replication_status(servers, caller)
-        if status is not None and status["primary"]:
+        if status["primary"]:
             # A secondary would send the deletion of an unknown token to the primary.
             await servers.barrier("default")
             asked = Permission(resource="acl", name="", verb="read", accessor=self.local_accessor)
             with suppress(NotFound):  # the token does not exist
                 await servers.call(ACL_EXPLAIN, asked, caller=caller)
                 await servers.write(DeleteToken(self.local_accessor), caller=caller)
-        if status is not None and status["is_follower"]:
+        if status["is_follower"]:
             await servers.write(
                 SetToken(self.local_accessor, {**token, "is_local": True}, secret=secret), caller=caller
             )

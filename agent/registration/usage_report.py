@@ -71,7 +71,7 @@ class UsageReport:
             try:
                 async with self.creating_token:
                     await self._report()
-            except RostraError as e:  # there is no leader, or the cluster is below feature level 8
+            except RostraError as e:  # such as no leader
                 log.debug("cannot report the tokens in use", reason=e.message)
                 await wait_at_most(backoff.next_s(), self._is_due.wait())
             else:
@@ -126,5 +126,5 @@ class UsageReport:
         else:
             self._repeat_at = now + UNAPPLIED_EVERY_S
             problem = "the servers do not apply `session_failure_timeout` yet"
-            remedy = "Upgrade all servers to feature level 10, remove `max_feature_level`, and finish any migration."
+            remedy = "Finish the migration from Consul."
             conditions.report(PART, problem, remedy)

@@ -17,9 +17,6 @@ from rostra.agent.views.link_problem import link_problem
 from rostra.agent.views.peers import import_age_s
 from rostra.dns.name import PEER
 from rostra.dns.source import Source
-from rostra.runtime.concurrency.tasks import wait_at_most
-
-_POLL_S = 0.1
 
 
 class ClosableSource(Source, Protocol):
@@ -64,8 +61,7 @@ class DnsDatacenters:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     while not self.is_ready:
-                        # A server that is too old for links reports no change.
-                        await wait_at_most(_POLL_S, changed.wait())
+                        await changed.wait()
                         changed.clear()
         finally:
             remove()

@@ -2,7 +2,7 @@
 
 A tag often marks a role, such as a database's primary. Many failed replicas say nothing about the primary's check, so
 they must not keep a former primary in the results for its tag. The servers decide for which tags an instance is held
-(`server/state/discovery/health_guard_decision.py`). Older servers name no tags, so their holds apply to none.
+(`server/state/discovery/health_guard_decision.py`). A hold that names no tags applies to none.
 
 The servers count failures only by service and by tag, so a lookup that selects by anything else sees the true status.
 

@@ -102,8 +102,6 @@ def key_changes(
     while True:
         try:
             answer = client.request("GET", where, {"cursor": cursor or None, **(_WAIT if is_complete else {})})
-            if answer.status == 404:
-                raise Failed("this agent has no change-only watches: upgrade it")
             page = client.decoded(answer)
         except Failed as e:
             pause_s = backoff.next_s()

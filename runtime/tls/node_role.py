@@ -1,8 +1,8 @@
 """Tells clients from servers by their node certificates, for a node that does not know the servers' keys yet.
 
 The cluster CA writes a node's role into the certificate's organizational unit. The role "client" proves nothing,
-because a server of an older release keeps the certificate that it got before it was admitted. From `CLIENT_ONLY_LEVEL`
-on, every server replaces that certificate, and clients get the role `CLIENT_ONLY`.
+because a server can still have such a certificate from an early release. So clients get the role `CLIENT_ONLY`, and a
+server replaces the certificate that it got before it was admitted.
 """
 
 from __future__ import annotations

@@ -246,7 +246,7 @@ class StoreServers:
         if kind == "txn.read":
             outcome = Looks(over_the_wire(args["parts"])).outcome(self.store.tables)
             return over_the_wire({"outcome": outcome, "known_leader": True, "last_contact_ms": self.last_contact_ms})
-        if kind.startswith("own-node."):  # as a server below feature level 8
+        if kind.startswith("own-node."):  # refused: only a real server knows the node by its key
             raise BadRequest(f"unknown act {kind}")
         raise AssertionError(kind)
 

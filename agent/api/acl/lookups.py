@@ -58,10 +58,7 @@ async def row_of(request: Request, of: Callable[..., Query[object]], key: str) -
 
 
 async def rows_among(request: Request, of: _Linkable, wanted: Iterable[str]) -> Mapping[Key, Row]:
-    """Return the rows of the policies or roles whose ID or name is in `wanted`, keyed by ID.
-
-    An older server cannot filter this query, so the result may also contain all other policies or roles.
-    """
+    """Return the rows of the policies or roles whose ID or name is in `wanted`, keyed by ID."""
     only = tuple(sorted(set(wanted)))
     return await rows_of(request, of(only=only)) if only else {}
 

@@ -34,27 +34,20 @@ from rostra.agent.http.routing import Request, Response, dump_json, json_respons
 from rostra.agent.views.api_json import Json
 from rostra.mesh.fields import Table
 from rostra.runtime.concurrency.side_threads import SideThreads
-from rostra.runtime.parsing.hcl import SyntaxProblem, parse_entries, parse_hcl
+from rostra.runtime.parsing.hcl import SyntaxProblem, parse_entries
 from rostra.server.state.access.acl import (
     DeletePolicy,
     Policies,
     PolicyRow,
-    RoleRow,
     Roles,
     SetPolicy,
-    TokenRow,
     Tokens,
     check_rules_size,
 )
 from rostra.server.state.engine.rows import read_row
-from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.reasons import Reason
+from rostra.wire.errors import BadRequest
 
 _POLICY_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_OLD_PARSER = (
-    "Older servers would misread these rules. Until all are upgraded, write keywords and levels in lower case, and"
-    " avoid repeated keys, empty levels, byte escapes and trailing commas"
-)
 _INLINE_RULES_CHARS_MAX = 4096
 _PARSER = SideThreads(1, "ACL rules")
 _VARIABLES = Table(fields(types.TEXT, "name"))
@@ -65,8 +58,6 @@ class _Checked(NamedTuple):
     """The findings about valid rules."""
 
     warnings: str
-    #: Older servers would reject the rules or read them differently.
-    needs_new_parser: bool = False
     #: Why the rules are refused if they are new, or "".
     refusal: str = ""
 
@@ -91,12 +82,8 @@ def _check_rules(text: str) -> _Checked:
     warnings = [f"{document.where(one.container, one.key)}: {one.text}" for one in rules.remarks[:REMARKS_MAX]]
     if not rules.grants and not warnings:
         warnings = ["it has no rules, and grants nothing"]
-    try:  # feature level 3 parses rules like a configuration file, in which a repeated key replaces the earlier one
-        is_same = set(read_rules(parse_hcl(text).value).grants) == set(rules.grants)
-    except (SyntaxProblem, BadRule):
-        is_same = False
     lost = (f"{document.where(one.container, one.key)}: {one.text}" for one in lost_restrictions(rules)[:REMARKS_MAX])
-    return _Checked("; ".join(warnings), rules.has_loose_spelling or not is_same, "\n".join(lost))
+    return _Checked("; ".join(warnings), "\n".join(lost))
 
 
 async def policies(request: Request, agent: Agent) -> Response:
@@ -138,7 +125,7 @@ async def set_policy(request: Request, agent: Agent) -> Response:
         if not await _are_stored(request, policy_id, body["rules"]):
             raise
         checked = _Checked(f"the unchanged rules have an error: {error.message!a}")  # an earlier release accepted them
-    remarks, needs_new_parser, refusal = checked
+    remarks, refusal = checked
     if refusal and not is_copy(request) and not await _are_stored(request, policy_id, body["rules"]):
         raise HttpError(500, refusal)
     given = {name: body[name] for name in ("name", "description", "rules")} | {
@@ -147,13 +134,8 @@ async def set_policy(request: Request, agent: Agent) -> Response:
     cas = cas_in(request)
     is_restored = cas == 0 and bool(_POLICY_ID.fullmatch(policy_id))
     exists = bool(policy_id) and not is_restored
-    command = SetPolicy(policy_id or new_id(request), given, exists, cas, needs_new_parser, is_restored)
-    try:
-        await write(agent.servers, command, request.caller)
-    except Conflict as e:
-        if needs_new_parser and e.reason is Reason.LEVEL_TOO_LOW:
-            raise Conflict(f"{e.message}. {_OLD_PARSER}") from None
-        raise
+    command = SetPolicy(policy_id or new_id(request), given, exists, cas, is_restored=is_restored)
+    await write(agent.servers, command, request.caller)
     if command.exists:
         request.revoked = SOME_ACCESS
     with after_write():
@@ -170,8 +152,8 @@ async def delete_policy(request: Request, agent: Agent) -> Response:
     policy_id = uuid_in(request, "policy")
     tokens = await rows_of(request, Tokens(linked_to=policy_id, limit=REMARKS_MAX + 1))
     roles = await rows_of(request, Roles(linked_to=policy_id, limit=REMARKS_MAX + 1))
-    users = [f"role {row[1]}" for row in roles.values() if policy_id in read_row(RoleRow, row).policies]
-    users += [f"token {row[0]}" for row in tokens.values() if policy_id in read_row(TokenRow, row).policies]
+    users = [f"role {row[1]}" for row in roles.values()]
+    users += [f"token {row[0]}" for row in tokens.values()]
     existed = await write(agent.servers, DeletePolicy(policy_id, cas=cas_in(request)), request.caller)
     if existed:
         request.revoked = SOME_ACCESS

@@ -18,11 +18,11 @@ async def replication(request: Request, agent: Agent) -> Response:
     policies and tokens only to a caller with `acl:read`.
     """
     status = await replication_status(agent.servers, request.caller)
-    is_secondary = status is not None and status["is_follower"]
+    is_secondary = status["is_follower"]
     indexes = ("ReplicatedIndex", "ReplicatedRoleIndex", "ReplicatedTokenIndex")
     shown: Json = {"Enabled": is_secondary, "Running": False, "SourceDatacenter": "", "ReplicationType": ""}
     shown |= {**dict.fromkeys(indexes, 0), "LastSuccess": _NEVER, "LastError": _NEVER, "LastErrorMessage": ""}
-    if status is not None and is_secondary:
+    if is_secondary:
         shown |= {
             "Running": not status["problem"],
             "SourceDatacenter": status["primary"],

@@ -7,7 +7,6 @@ token.
 
 from __future__ import annotations
 
-import asyncio
 import time
 import uuid
 from contextlib import suppress
@@ -40,14 +39,12 @@ from rostra.agent.cluster.sites.replication import replication_status
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields
-from rostra.agent.http.blocking.driver import POLL_S
 from rostra.agent.http.errors import HttpError, after_write, write
 from rostra.agent.http.parameters import (
     WARNING_HEADER,
     decode_body,
     read_body,
 )
-from rostra.agent.http.reading.read_headers import consistency_headers
 from rostra.agent.http.revocations import SOME_ACCESS, THE_TOKEN, may_have_secondaries
 from rostra.agent.http.routing import Request, Response, json_response
 from rostra.agent.views.api_json import Json
@@ -72,7 +69,7 @@ from rostra.server.state.access.acl import (
 )
 from rostra.server.state.engine.rows import read_row
 from rostra.wire.caller import Caller
-from rostra.wire.errors import BadRequest, Conflict, Denied, RostraError
+from rostra.wire.errors import BadRequest, Denied, RostraError
 from rostra.wire.methods.acl import ACL_SECRETS, ACL_TOKEN, Accessors
 from rostra.wire.values.durations import MILLISECOND, SECOND, format_duration, format_time
 
@@ -145,8 +142,8 @@ async def _secrets(request: Request, agent: Agent, accessors: list[str]) -> dict
         asked: Accessors = {"accessors": accessors[at : at + SECRETS_AT_ONCE_MAX]}
         try:
             found = await agent.servers.call(ACL_SECRETS, asked, caller=request.caller)
-        except (BadRequest, Conflict, Denied):
-            return None  # an older server; or the caller has just lost acl:write
+        except Denied:
+            return None  # the caller has just lost acl:write
         if found is None:
             return None
         secrets |= found
@@ -189,28 +186,12 @@ async def own_token(request: Request, agent: Agent) -> Response:
     """Reads the request's own token. It needs no permission."""
     reads = request.reads
     mode: Mode = "consistent" if reads.options.mode == "consistent" else "stale"
-    headers = {}
-    try:
+    with suppress(Denied):  # an unknown token, which the next call reports
         await reads.rows(AclIndex(), mode=mode)
-    except (BadRequest, Denied):  # an older server; or an unknown token, which the next call reports
-        headers = await _poll_own_token(request, agent, mode)
     found = await agent.servers.call(ACL_TOKEN, {}, caller=request.caller)
     row = read_row(TokenRow, found["token"])
     names: dict[Key, Row] = {i: (i, name) for i, name in found["names"].items()}
-    return json_response(token_json(row, names, names, request.token or ANONYMOUS_SECRET), headers=headers)
-
-
-async def _poll_own_token(request: Request, agent: Agent, mode: Mode) -> dict[str, str]:
-    """Block by polling, because a server before feature level 6 has nothing to watch. Return the response's headers."""
-    options = request.reads.options
-    deadline = time.monotonic() + options.wait_s
-    while True:
-        barrier = await request.reads.source.barrier(mode)
-        found = await agent.servers.call(ACL_TOKEN, {}, caller=request.caller)
-        index = read_row(TokenRow, found["token"]).modify_index
-        if index > options.index or time.monotonic() >= deadline:
-            return consistency_headers(options.mode, index, barrier)
-        await asyncio.sleep(min(POLL_S, deadline - time.monotonic()))
+    return json_response(token_json(row, names, names, request.token or ANONYMOUS_SECRET))
 
 
 async def token_shown(request: Request, agent: Agent, row: Row, secret: str, **more: object) -> Response:
@@ -431,7 +412,7 @@ async def bootstrap(request: Request, agent: Agent) -> Response:
     _check_chosen_ids("", secret)
     command = BootstrapAcls(str(uuid.uuid4()), secret or str(uuid.uuid4()))
     row = await write(agent.servers, command, request.caller)
-    return await token_shown(request, agent, row, command.secret, ID=command.secret)  # older scripts read ID
+    return await token_shown(request, agent, row, command.secret, ID=command.secret)  # Consul's clients read ID
 
 
 async def legacy_token(request: Request, agent: Agent) -> Response:

@@ -35,7 +35,7 @@ async def list_conditions(request: Request, agent: Agent) -> Response:
         found.append(_as_json(agent.node_name, "agent", condition))
     servers = {}
     began = time.monotonic()
-    with suppress(RostraError, TimeoutError):  # no server is reachable, or it runs an older version
+    with suppress(RostraError, TimeoutError):  # no server is reachable
         servers = await agent.servers.call(SERVER_CONDITIONS, {}, timeout_s=ASK_S)
         # Only now send the token: the request may have been allowed without one that the servers know.
         if any(row[0] == HEAVY_CLIENT_PART for rows in servers.values() for row in rows):

@@ -55,7 +55,7 @@ def _accessor(agent: Agent, token: str) -> str:
 def _rules(agent: Agent, service: str, token: str) -> Json | None:
     """Return the rules for calls to a service, or None if the agent does not have them."""
     with closing(WatchSet(agent.envoys.configs.results, lambda: None, token=token)) as watched, suppress(RostraError):
-        return watched.gather(lambda: inbound_rules(watched.rows_if_supported, service))
+        return watched.gather(lambda: inbound_rules(watched.rows, service))
     return None
 
 

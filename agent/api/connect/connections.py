@@ -59,12 +59,7 @@ async def _of_all_hosts(
     request: Request, agent: Agent, source: str, destination: str, node: str, ends: bool
 ) -> tuple[_Hosts, bool]:
     args: ConnectionsQuery = {"source": source, "destination": destination, "node": node, "ends": ends}
-    try:
-        told = await agent.servers.call(CONNECTIONS_GATHER, args, caller=request.caller, timeout_s=GATHER_S, once=ends)
-    except BadRequest:  # the request is valid, so the server does not know the method
-        raise BadRequest(
-            "this agent's server is too old to query all hosts: upgrade it, or query each host with ?local"
-        ) from None
+    told = await agent.servers.call(CONNECTIONS_GATHER, args, caller=request.caller, timeout_s=GATHER_S, once=ends)
     return ((name, read_host(about, rows)) for name, about, rows, *_ in told["hosts"]), told["hides"]
 
 

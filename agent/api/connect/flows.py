@@ -73,7 +73,7 @@ async def read(request: Request, agent: Agent) -> Response:
     question = FlowQuery.read((since_s, by, *names, query.flag("denied"), query.flag("live"), until_s, True))
     # Fetch all flows: deduplicating a denied request needs the source's flow, which records no decision.
     asked = question if question.is_live else question._replace(only_denied=False)
-    # The site is part of the names, and older hosts do not know it as a dimension.
+    # The site is part of the names, so the hosts need not group by it.
     asked = asked._replace(by=tuple(word for word in by if word != "site"))
     found = await (_of_this_host if query.flag("local") else _of_all_hosts)(request, agent, asked)
     if not query.flag("local") and not question.is_live:
@@ -200,18 +200,7 @@ def _since_s(request: Request, usual: str) -> int:
 
 
 async def _of_all_hosts(request: Request, agent: Agent, question: FlowQuery) -> _Gathered:
-    try:
-        told = await agent.servers.call(FLOWS_GATHER, {"question": question}, caller=request.caller, timeout_s=GATHER_S)
-    except BadRequest:  # the request is valid, so the server does not know the method
-        if agent.is_remote:
-            raise BadRequest(
-                f"the servers of {agent.datacenter} are too old to send their flows: upgrade them"
-            ) from None
-        raise BadRequest(
-            "this agent's server is too old to gather flows: upgrade it, or query this host alone with ?local"
-        ) from None
-    if question.until_s and not told.get("knows_until"):
-        raise BadRequest(f"the servers of {agent.datacenter} are too old for a time range in the past: upgrade them")
+    told = await agent.servers.call(FLOWS_GATHER, {"question": question}, caller=request.caller, timeout_s=GATHER_S)
     tallies = await asyncio.to_thread(dict, (flows.read_row(row) for block in told["blocks"] for row in rows_in(block)))
     now_s = told["now_ms"] / 1000
     skews = {node: skew_ms / 1000 for node, skew_ms in told["hosts"].items()}
@@ -222,8 +211,8 @@ async def _of_all_hosts(request: Request, agent: Agent, question: FlowQuery) -> 
 async def _add_remote_denials(request: Request, agent: Agent, question: FlowQuery, tallies: Tallies) -> None:
     """Add to `tallies` the denials that linked datacenters counted for this site's callers.
 
-    A caller's proxy cannot tell a denial from a failure. If a datacenter is unreachable, too old or does not accept the
-    token, its denials therefore remain failures.
+    A caller's proxy cannot tell a denial from a failure. If a datacenter is unreachable or does not accept the token,
+    its denials therefore remain failures.
     """
     source = qualified(agent.datacenter, question.source) if question.source.strip("*") else ""
     asked = question._replace(source=source, destination=split_source(question.destination)[1], service="")

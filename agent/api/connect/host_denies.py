@@ -24,8 +24,6 @@ ASK_S = 2.5
 #: How long a change waits for the proxies to acknowledge it.
 CONFIRM_S = 10.0
 LOOK_S = 0.05
-#: The feature level of the first release that reads the file of denies.
-SINCE_LEVEL = 8
 
 
 async def list_denies(request: Request, agent: Agent) -> Response:
@@ -43,7 +41,7 @@ async def list_denies(request: Request, agent: Agent) -> Response:
     rows = {(node, *deny) for deny in own if deny.is_shown(request.can, source, destination)}
     is_complete = request.query.flag("local")
     if not is_complete:
-        with suppress(BadRequest, NoLeader, Timeout):  # an older server, or no leader
+        with suppress(NoLeader, Timeout):
             pair = ServicePair(source=source, destination=destination)
             reported = await agent.servers.call(HOST_DENIES_LIST, pair, caller=request.caller, timeout_s=ASK_S)
             rows |= {row for row in reported if agent.is_remote or row[0] != agent.node_name}
@@ -54,15 +52,9 @@ async def list_denies(request: Request, agent: Agent) -> Response:
 
 async def add_deny(request: Request, agent: Agent) -> Response:
     """Makes this host deny calls from `source` to `destination`, and stores that. Only root may, on the socket in the
-    agent's data directory. `Unconfirmed` names the proxies that have not acknowledged the change within 10 s. A node
-    that `max_feature_level` holds below level 8 needs `force`, and so does a name that looks like a list.
+    agent's data directory. `Unconfirmed` names the proxies that have not acknowledged the change within 10 s. A name
+    that looks like a list needs `force`.
     """
-    hold = agent.config.hold
-    if hold and hold.level < SINCE_LEVEL and not request.query.flag("force"):
-        raise BadRequest(
-            f"this node has {hold}, but a release of that level does not start while there is a host deny:"
-            " pass -force (in Ansible, -e rostra_block_force=true), and remove the deny before a downgrade"
-        )
     deny = parse_deny(request.query.get("source"), request.query.get("destination"))
     odd = odd_name(deny.source, ()) or odd_name(deny.destination, ())
     if odd and deny not in agent.proxies.host_denies.current and not request.query.flag("force"):

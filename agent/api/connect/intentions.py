@@ -1,6 +1,6 @@
 """`/v1/connect/` and `/v1/agent/connect/ca/roots`: the mesh CA's roots, and intentions.
 
-An intention is identified by (source, destination); IDs exist only for older clients. The precedence of intentions is
+An intention is identified by (source, destination); IDs exist only for Consul's older clients. Precedence is
 implemented in `acl.intention`. A source at a linked site is written `peer:NAME/service`. Its intentions have no IDs.
 """
 
@@ -40,9 +40,9 @@ from rostra.mesh.lint import listed_names, padded, unnameable
 from rostra.runtime.concurrency.slices import each_in_slices, sorted_in_slices
 from rostra.server.state.engine.rows import IntentionRow, RootRow, read_row
 from rostra.server.state.mesh.ca import CaConfig, Roots
-from rostra.server.state.mesh.intention import DeleteIntention, Intentions, IntentionsFor, SetIntention, duplicate
+from rostra.server.state.mesh.intention import DeleteIntention, Intentions, IntentionsFor, SetIntention
 from rostra.server.state.mesh.peer_intention import DeletePeerIntention, SetPeerIntention
-from rostra.wire.errors import BadRequest, Conflict, NoLeader, Timeout
+from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.reasons import Reason
 
 _HOUR_S = 3600
@@ -193,7 +193,7 @@ async def create(request: Request, agent: Agent) -> Response:
 
 
 async def read_by_id(request: Request, agent: Agent) -> Response:
-    """Reads an intention by its ID, as older clients do."""
+    """Reads an intention by its ID, as Consul's older clients do."""
     wanted = request.params["intention"]
     if len(wanted) != 36:
         raise BadRequest("Bad request: failed intention lookup: index error: UUID must be 36 characters")
@@ -215,7 +215,6 @@ async def update_by_id(request: Request, agent: Agent) -> Response:
         raise HttpError(500, f"Cannot modify non-existent intention: '{wanted}'")
     await _set(request, agent, replace(given, id=wanted))
     request.revoked = SOME_ACCESS  # even by an allow, which may now name other services
-    await _delete_replaced(request, agent, given, await _with_id(request, agent, wanted))
     return json_response({"ID": wanted}, headers=await _warnings(request, agent, given))
 
 
@@ -261,7 +260,6 @@ async def put_exact(request: Request, agent: Agent) -> Response:
     if peer:
         return await _set_of_peer(request, agent, peer, given)
     await _set(request, agent, given)
-    await _delete_replaced(request, agent, given, await _of_pair(request, agent, pair))
     return json_response(True, headers=await _warnings(request, agent, given))
 
 
@@ -301,25 +299,6 @@ async def delete_exact(request: Request, agent: Agent) -> Response:
     pair = source, destination
     there = await _of_pair(request, agent, pair)
     return await _delete(request, agent, [(row.source, row.destination) for row in there] or [pair])
-
-
-async def _delete_replaced(request: Request, agent: Agent, given: SetIntention, found: list[IntentionRow]) -> None:
-    """Delete the previous versions of an intention after an update has renamed it.
-
-    `given` is the update, and `found` holds the stored intentions that it replaces. Those with a different source or
-    destination are deleted. This is needed because older servers keep the previous intention when an update changes a
-    name, or only the case of a name.
-
-    Call this after writing the update, so that a failure between the two writes never leaves the connection without an
-    intention.
-    """
-    pair = (given.source, given.destination)
-    for old in found:
-        if (old.source, old.destination) != pair:
-            try:
-                await write(agent.servers, DeleteIntention(old.source, old.destination), request.caller)
-            except NoLeader:
-                raise Timeout("the new intention was written, the one it replaces is still there: try again") from None
 
 
 async def _delete(request: Request, agent: Agent, pairs: list[tuple[str, str]]) -> Response:
@@ -439,11 +418,6 @@ def _name(label: str, value: str) -> str:
     return value.removeprefix("default/")
 
 
-def _folded(pair: IntentionRow | tuple[str, str]) -> tuple[str, str]:
-    """Return an intention's identity: its source and destination (the first fields of a row) in lower case."""
-    return pair[0].lower(), pair[1].lower()
-
-
 def _intention_id(request: Request) -> str:
     return checked_uuid(request.params["intention"], "Intention lookup failed: failed intention lookup")
 
@@ -554,10 +528,6 @@ async def _set(request: Request, agent: Agent, command: SetIntention) -> str:
     if command.action != "allow" and not split_source(command.source)[0]:  # the servers refuse a site in the name
         rule = {"Permissions": command.permissions} if command.permissions else {"Action": command.action}
         await _refuse_ineffective(request, command.entry | {"Sources": ({"Name": command.source, **rule},)})
-    if command.id:  # current servers refuse a duplicate; older ones would overwrite the existing intention
-        for other in await _of_pair(request, agent, (command.source, command.destination)):
-            if other.id != command.id:
-                raise HttpError(500, duplicate(other))
     try:
         intention_id = str(await agent.servers.write(command, caller=request.caller))
     except BadRequest as e:
@@ -572,16 +542,16 @@ async def _set(request: Request, agent: Agent, command: SetIntention) -> str:
 
 
 async def _with_id(request: Request, agent: Agent, wanted: str) -> list[IntentionRow]:
-    """Return the intentions with this ID. There is at most one, except that older servers allow duplicate IDs."""
-    return [row for row in await _rows(request, agent, Intentions(id=wanted)) if row.id == wanted]
+    """Return the intentions with this ID. There is at most one, except in data that an early release stored."""
+    return await _rows(request, agent, Intentions(id=wanted))
 
 
 async def _of_pair(request: Request, agent: Agent, pair: tuple[str, str]) -> list[IntentionRow]:
     """Return the intentions with this source and destination, ignoring case.
 
-    There is at most one, except that older servers can store several whose names differ only in case.
+    There is at most one, except that early releases could store several whose names differ only in case.
     """
-    return [row for row in await _rows(request, agent, Intentions(pair=pair)) if _folded(row) == _folded(pair)]
+    return await _rows(request, agent, Intentions(pair=pair))
 
 
 async def _rows(request: Request, agent: Agent, query: Intentions) -> list[IntentionRow]:

@@ -25,7 +25,6 @@ from rostra.server.state.mesh.ca import Roots
 from rostra.server.state.mesh.config_entry import ConfigEntries
 from rostra.server.state.mesh.intention import IntentionsFor
 from rostra.server.state.mesh.peer_intention import PeerIntentions
-from rostra.wire.errors import BadRequest
 
 _SITE = Shape(lambda key, row: to_builtins(site_of(row)))
 
@@ -60,10 +59,7 @@ async def site_roots(request: Request, agent: Agent) -> Response:
 
 async def linked_sites(request: Request) -> list[Site]:
     """Return the linked sites whose trust bundles are known."""
-    try:
-        return [*map(site_of, (await rows_of(request, SiteTrusts())).values())]
-    except BadRequest:  # the servers are too old to have links
-        return []
+    return [*map(site_of, (await rows_of(request, SiteTrusts())).values())]
 
 
 async def origin_of(request: Request, name: str, destination: str) -> Origin | None:

@@ -148,10 +148,7 @@ async def read_reach(request: Request, selection: Selection) -> ReachRow:
         return ReachRow(read_row(ScopeRow, row[0]), tuple(read_row(GapRow, gap) for gap in row[1]))
     if selection.of_kind == KV:
         raise not_enabled(selection.name)
-    raise not_recorded(
-        "the history begins once all servers are upgraded, and max_feature_level does not hold it back:"
-        " see `rostra operator feature list`"
-    )
+    raise not_recorded("the history begins a moment after the cluster has its first leader: try again")
 
 
 async def read_history(request: Request, selection: Selection) -> ObjectHistory:

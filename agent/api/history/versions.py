@@ -8,8 +8,7 @@ from __future__ import annotations
 import re
 import time
 from base64 import b64encode
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Sequence
 from functools import wraps
 from os.path import commonprefix
 
@@ -91,12 +90,10 @@ async def purge(request: Request, agent: Agent) -> Response:
     command = PurgeVersions(
         selection.of_kind, selection.name, selection.source, selection.is_prefix, number(request, "version")
     )
-    report = None
-    with _unless_older_server():
-        report = await _purge_report(request, agent, "default")
-    rewritten = report.get("rewritten", ()) if report else ()
+    report = await _purge_report(request, agent, "default")
+    rewritten = report.get("rewritten", ())
     commands = [replace(command, name=name, is_prefix=False, version=index) for name, index in rewritten]
-    if report is None or report["count"] > len(rewritten):
+    if report["count"] > len(rewritten):
         commands.append(command)
     count = 0
     for one in commands:
@@ -137,28 +134,9 @@ async def _listed(versions: Sequence[Version]) -> list[Json]:
 async def _check_rollback(request: Request, agent: Agent, point: Point, mode: str) -> Json:
     """Return the `Time` and `Error` of a rollback's preview. Raises BadRequest for an index in the future."""
     asked = RollbackRequest(selection=astuple(_selection(request, agent)), point=tuple(point), mode=mode)
-    at_ms = point.at_ms
-    error = ""
-    with _unless_older_server():
-        found = await agent.servers.call(HISTORY_CHECK_ROLLBACK, asked, caller=request.caller, timeout_s=TIMEOUT_S)
-        at_ms = at_ms or found["at_ms"]
-        error = found["error"]
-    return {"Time": format_time(at_ms) if at_ms else None, "Error": error}
-
-
-@contextmanager
-def _unless_older_server() -> Iterator[None]:
-    """Skip the rest of the block if a server does not know its RPC method."""
-    try:
-        yield
-    except RostraError as e:
-        if not _is_unknown(e):
-            raise
-
-
-def _is_unknown(error: RostraError) -> bool:
-    # Older servers give no reason when they refuse to pass an unknown method over a link.
-    return error.reason in (Reason.UNKNOWN_REQUEST, Reason.UNKNOWN_AT_SITE) or "cannot cross a link" in error.message
+    found = await agent.servers.call(HISTORY_CHECK_ROLLBACK, asked, caller=request.caller, timeout_s=TIMEOUT_S)
+    at_ms = point.at_ms or found["at_ms"]
+    return {"Time": format_time(at_ms) if at_ms else None, "Error": found["error"]}
 
 
 async def preview(request: Request, agent: Agent) -> Response:
@@ -306,8 +284,6 @@ def route(method: str, path: str, handler: Handler, names: str = "") -> Route:
         except RostraError as e:
             if e.reason is Reason.NOT_IN_HISTORY:
                 raise HttpError(410, e.message) from None
-            if _is_unknown(e):
-                raise Conflict(f"history needs a newer version on all servers: upgrade them ({e.message})") from None
             raise
         if any(result.rows.hides for result in request.reads.results):
             response.headers["X-Consul-Results-Filtered-By-ACLs"] = "true"

@@ -60,7 +60,7 @@ async def take_secret(request: Request, agent: Agent) -> Response:
 async def revoke(request: Request, agent: Agent) -> Response:
     """Disconnects a node from all servers, removes it from the cluster, refuses its key from now on, and deletes the
     tokens that were created for it. Returns `true`, or with `?report` an object whose `Tokens` each have an `Outcome`:
-    `deleted`, `blocked` or `valid`. Servers below feature level 9 give no report.
+    `deleted`, `blocked` or `valid`.
     """
     wants_report = request.query.flag("report")
     name = request.params["node"]
@@ -73,7 +73,7 @@ async def revoke(request: Request, agent: Agent) -> Response:
             f"{e}: the outcome is unknown, because a revocation of {name} disconnects this agent."
             " Check it on another host with `rostra operator node list-revoked`"
         ) from None
-    return json_response(_report(reply) if wants_report and isinstance(reply, dict) else True)
+    return json_response(_report(reply) if wants_report else True)
 
 
 async def revoke_previous(request: Request, agent: Agent) -> Response:

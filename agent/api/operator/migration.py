@@ -12,9 +12,7 @@ from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded
 from rostra.mesh.fields import Table
-from rostra.wire.errors import BadRequest, NotFound
 from rostra.wire.methods.migration import HOLD_S, MIGRATION_STATUS, MIGRATION_STEP, STEP_S, StepRequest
-from rostra.wire.reasons import Reason
 from rostra.wire.values.durations import SECOND
 
 _STEP = Table(
@@ -30,12 +28,7 @@ async def status(request: Request, agent: Agent) -> Response:
 
     During a migration, it needs `operator:read`.
     """
-    try:
-        return json_response(await agent.servers.call(MIGRATION_STATUS, {}, caller=request.caller))
-    except BadRequest as error:
-        if error.reason is Reason.UNKNOWN_REQUEST:
-            raise NotFound("the servers are too old for a live migration: upgrade them") from None
-        raise
+    return json_response(await agent.servers.call(MIGRATION_STATUS, {}, caller=request.caller))
 
 
 async def step(request: Request, agent: Agent) -> Response:

@@ -30,7 +30,7 @@ from rostra.server.state.discovery.catalog import Nodes
 from rostra.server.state.engine.rows import AutopilotRow, NodeRow, read_row
 from rostra.server.state.membership.operator import COUNT_MAX, MILLISECONDS_MAX, Autopilot, SetAutopilot
 from rostra.server.state.transfer.restore import RAISED_INDEX_MAX, RaiseIndex
-from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound, RostraError, Timeout
+from rostra.wire.errors import BadRequest, NoLeader, NotFound, RostraError, Timeout
 from rostra.wire.methods import Method
 from rostra.wire.methods.raft import (
     AUTOPILOT_HEALTH,
@@ -416,10 +416,7 @@ async def features(request: Request, agent: Agent) -> Response:
     `/v1/operator/features` for something else.
     """
     read_options(request, agent)
-    try:
-        answer = await agent.servers.call(FEATURE_LIST, {}, caller=request.caller)
-    except BadRequest:  # the method takes no arguments, so the server is too old for it
-        raise Conflict("this agent's server is too old for this request: upgrade the servers") from None
+    answer = await agent.servers.call(FEATURE_LIST, {}, caller=request.caller)
     return json_response(
         {
             "Level": answer["level"],

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 
 from rostra.agent.cluster.caching.row_set import RowSet
@@ -24,7 +23,6 @@ from rostra.server.state.discovery.catalog import (
 )
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import ServiceRow, read_row
-from rostra.wire.errors import BadRequest
 
 _Read = Callable[[Query[object]], Awaitable[RowSet[object]]]
 
@@ -56,8 +54,7 @@ async def _count_in(request: Request, agent: Agent, datacenter: str) -> dict[str
 async def _usage(request: Request, read: _Read) -> dict[str, object]:
     row = None
     if CatalogCounts().sees_all(request.can):
-        with suppress(BadRequest):  # an older server
-            row = (await read(CatalogCounts())).rows.get("")
+        row = (await read(CatalogCounts())).rows.get("")
     counts = read_row(CountsRow, row) if row else await _count_visible(read)
     return {
         "Services": counts.services,

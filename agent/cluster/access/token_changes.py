@@ -1,7 +1,7 @@
 """Tracks which ACL tokens may have other permissions, according to read barriers.
 
 A barrier reports any ACL change with `PERMISSIONS_KEY`. If it also has `TOKENS_LISTED_KEY`, only the tokens whose
-`token_hash` it lists are affected. Older servers list none, and then all tokens are.
+`token_hash` it lists are affected. Otherwise all tokens are.
 """
 
 from __future__ import annotations

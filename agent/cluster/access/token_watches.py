@@ -53,7 +53,7 @@ class TokenState(NamedTuple):
     can: PolicyAuthorizer
     who: str
     exists: bool = True
-    expires_ms: int = 0  # 0 if it never expires, or if the server is too old to say
+    expires_ms: int = 0  # 0 if it never expires
     failure: str = ""  # why the token cannot be resolved; `can` then allows nothing
 
     @classmethod

@@ -44,7 +44,7 @@ class KnownServers:
         self._saved = ""
         self.replicas: set[str] = set()  # the keys of those that never vote
         self.now: list[ServerAddress] = []  # as the servers said last
-        self.fleet = 0  # the cluster's number of nodes; 0 from older servers
+        self.fleet = 0  # the cluster's number of nodes; 0 until a server has said it
         self.on_learnt: list[Callable[[], None]] = []
 
     def __bool__(self) -> bool:

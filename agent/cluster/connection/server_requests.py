@@ -26,7 +26,6 @@ from rostra.server.state.required_level import NEEDS, OWN_SERVER_COMMANDS
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, Timeout
-from rostra.wire.feature_level import FIRST_LEVEL
 from rostra.wire.methods import Method, ReadMethod, Reply, Request, RequestOf, StreamMethod
 from rostra.wire.primary_redirect import UNKNOWN_PRIMARY, follow_redirect
 from rostra.wire.progress import postponed
@@ -158,11 +157,9 @@ class ServerRequests:
                     client = self._client
                     if client is None or not client.open or kind in OWN_SERVER_COMMANDS:
                         client = await self._connected_to_serve(kind, args, deadline)
-                    supported = max(client.level, FIRST_LEVEL)
-                    if (needed := NEEDS.level(kind, args, at_least=supported)) > supported:
+                    if (needed := NEEDS.level(kind, args, at_least=client.level)) > client.level:
                         name = self.server_hello.get("name", "")
-                        version = client.version or "an older version"
-                        why = f"{kind} needs level {needed}: upgrade server {name}, which runs {version}"
+                        why = f"{kind} needs level {needed}: upgrade server {name}, which runs {client.version}"
                         raise Timeout(UNKNOWN) if is_unknown else Conflict(why, Reason.LEVEL_TOO_LOW)
                     origin = self._client_id, sequence, next(iter(self._outstanding))
                     return await by_deadline(

@@ -61,7 +61,7 @@ class CoordinateUpdater:
             await asyncio.sleep(backoff.next_s())
 
     async def report(self) -> bool:
-        """Measure and report once. Return False if the servers are unreachable, too old, or do not know the node."""
+        """Measure and report once. Return False if the servers are unreachable or do not know the node."""
         servers = self._known.now[:DIMENSIONS]
         ways = await asyncio.gather(*(measure_s(server) for server in servers))
         kept = {s.key_hash: self._measured.get(s.key_hash, deque(maxlen=KEPT)) for s in servers}

@@ -62,7 +62,7 @@ NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "UNKNOWN_PROTOCOL", "
 PROBES_AT_ONCE = 32
 #: The pause before volunteering again as a prober after a lost connection.
 AGAIN_S = 1.0
-#: The pause if the server has enough probers or is too old.
+#: The pause if the server has enough probers.
 UNWANTED_S = 60.0
 
 
@@ -312,8 +312,7 @@ async def fetch_proof(
 ) -> object:
     """Ask the node with the key `key_hash` to sign `nonce`, as proof that it is alive, and return the signature.
 
-    Return None if the node runs an older version that cannot sign. Raises OSError, TimeoutError (no response) or Denied
-    (another node responds).
+    Raises OSError, TimeoutError (no response) or Denied (another node responds).
     """
     reply, _ = await _ask(host, port, identity, {"kind": "ping", "nonce": nonce}, timeout_s, key_hash)
     return reply.get("proof")

@@ -22,16 +22,13 @@ from rostra.agent.cluster.interface import Barrier, Fetched, Mode, R, Read, Read
 from rostra.agent.cluster.sites.remote_results import RemoteResults
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import read_row
-from rostra.server.state.federation.link import ACCEPTED, ACTIVE, LinkRow, Links, SetLink, by_round_trip
+from rostra.server.state.federation.link import ACCEPTED, ACTIVE, LinkRow, Links, by_round_trip
 from rostra.wire.caller import Caller
 from rostra.wire.errors import NO_PATH, BadRequest, NoLeader
-from rostra.wire.feature_level import level_in
 from rostra.wire.outcome import Outcome
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import RpcClient
 
-#: The feature level from which servers know about links.
-LINKS_LEVEL = SetLink.since
 #: How long a lookup of an unknown name waits for this site's servers to confirm that there is no such link.
 CONFIRM_S = 2.0
 
@@ -98,7 +95,7 @@ class Datacenters:
         self._sites: dict[str, Site] = {}
         self._callbacks: dict[object, Callable[[], None]] = {}
         if link is not None and results is not None:
-            link.on_connected.append(partial(self._connected, link))
+            link.on_connected.append(self.watch)
 
     def links(self) -> dict[str, LinkRow]:
         """Return all links by name, in any state. Do not modify the result."""
@@ -113,14 +110,9 @@ class Datacenters:
         return [name for name, row in self._links.items() if row.is_peer and row.state in ACCEPTED]
 
     @property
-    def has_links(self) -> bool:
-        """False if the server is too old to have links, or to know the queries that depend on them."""
-        return self._link is not None and (self._live is not None or not self._link.connected)
-
-    @property
     def is_ready(self) -> bool:
         """True once the links are known."""
-        return self._link is None or (self._live.is_ready if self._live is not None else self._link.connected)
+        return self._link is None or (self._live is not None and self._live.is_ready)
 
     def on_change(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each change of a link. Return a function that removes the callback."""
@@ -154,7 +146,7 @@ class Datacenters:
         """Wait until the links include every acknowledged change. Give up silently if this site has no leader."""
         if self._link is None or self._results is None:
             return
-        with suppress(NoLeader, BadRequest, TimeoutError):  # BadRequest: the server is too old to have links
+        with suppress(NoLeader, TimeoutError):
             async with asyncio.timeout(CONFIRM_S):
                 await self._link.connected_by(asyncio.get_running_loop().time() + CONFIRM_S)
                 if self._live is not None:
@@ -169,10 +161,6 @@ class Datacenters:
             self._live = (self._stored or self._results).live(Links())
             self._live.on_change(partial(self._changed, self._link, self._results, self._live))
             self._changed(self._link, self._results, self._live)
-
-    def _connected(self, link: ServerLink) -> None:
-        if level_in(link.server_hello) >= LINKS_LEVEL:
-            self.watch()
 
     def _changed(self, link: ServerLink, results: Results, live: WatchedRows[LinkRow]) -> None:
         self._links = {str(name): read_row(LinkRow, row) for name, row in live.rows.items()}

@@ -117,7 +117,7 @@ def fast_path(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.error:
         return no_api(facts)
     if facts.api.fast_path_disabled_by is None:
-        return NotRun("the agent reports this only on its socket or a loopback address, and only since version 0.2")
+        return NotRun("the agent reports this only on its socket or a loopback address")
     return []
 
 
@@ -209,10 +209,8 @@ def proxy_warnings(facts: Facts) -> list[str]:
 def parts(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.error:
         return no_api(facts)
-    if facts.api.conditions_skipped:
-        return NotRun(facts.api.conditions_skipped)
     if facts.api.conditions is None:
-        return not_applicable("this version of the agent reports no conditions")
+        return NotRun(facts.api.conditions_skipped)
     problems = [Problem(found, remedy) for found, remedy, is_critical in facts.api.conditions if is_critical]
     if problems and facts.server_process is None and (facts.files_problem or facts.format_problem):
         cause = "data-format" if facts.format_problem else "data-files"

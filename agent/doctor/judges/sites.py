@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from rostra.agent.config import Config
 from rostra.agent.doctor import links
@@ -10,7 +10,7 @@ from rostra.agent.doctor.facts import (
     Facts,
     SiteStatus,
 )
-from rostra.agent.doctor.judges.verdict import CLIENTS_SHOWN_MAX, NotRun, Problem, Verdict, no_api, not_applicable
+from rostra.agent.doctor.judges.verdict import NotRun, Problem, Verdict, no_api, not_applicable
 
 
 def of_site(problems: Callable[[SiteStatus, Config], links.Found]) -> Callable[[Facts], Verdict]:
@@ -36,15 +36,6 @@ def migration(facts: Facts) -> Verdict:
     if not facts.api.migration:
         return not_applicable("no live migration from Consul was found")
     return [Problem(found, "") for found in facts.api.migration_problems]
-
-
-def outdated_nodes(site: SiteStatus) -> Iterator[str]:
-    if not site.outdated_nodes:
-        return
-    names = [name for name in site.outdated_nodes if name][:CLIENTS_SHOWN_MAX]
-    if unnamed := len(site.outdated_nodes) - len(names):
-        names.append(f"{unnamed} not shown (see `rostra members`)")
-    yield f"calls from other sites avoid the sidecars on these nodes until they are upgraded: {', '.join(names)}"
 
 
 def site_notes(notes: Callable[[SiteStatus], Iterable[str]]) -> Callable[[Facts], Sequence[str]]:

@@ -71,8 +71,6 @@ def no_servers(facts: Facts) -> NotRun:
         return not_applicable("a development agent has no other servers")
     if facts.no_identity:
         return NO_IDENTITY
-    if any(one.name and not one.refusal for one in facts.servers or ()):
-        return NotRun("the servers run an older version that does not report this")
     return NO_SERVER if facts.servers else NotRun("this node knows no server to ask")
 
 

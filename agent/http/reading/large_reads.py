@@ -74,7 +74,7 @@ class LargeReads:
 
     async def _report(self, client: Client, usage: Usage) -> None:
         caller = Caller(client.token, address=client.address)
-        with suppress(RostraError):  # the server is unreachable or older, or the token is gone
+        with suppress(RostraError):  # the server is unreachable, or the token is gone
             await self._servers.call(REPORT_HEAVY_CLIENT, {"route": client.route, "usage": tuple(usage)}, caller=caller)
 
 

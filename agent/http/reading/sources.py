@@ -174,7 +174,7 @@ class Peer(Source):
         self._peer = peer
 
     def adapt(self, query: Query[object]) -> Query[object]:
-        return (of_peer(query, self._peer) or query) if self.agent.datacenters.has_links else query
+        return of_peer(query, self._peer) or query
 
     def label(self, view: Rendering) -> Rendering:
         return with_peer_name(view, self._peer)

@@ -11,8 +11,7 @@ const PERIODS = [
 export const MONTH = [["30d", "Last 30 days"]];
 const UNITS_MS = { s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 
-/** Links of earlier releases have `range` or `past`. */
-export const sinceOr = (usual) => asked().since ?? asked().range ?? asked().past ?? usual;
+export const sinceOr = (usual) => asked().since ?? usual;
 
 /** A time without a zone is in the reader's zone. An invalid one is now. */
 function dateOf(text) {

@@ -41,7 +41,7 @@ def _advice(awaited: list[dict[str, str]]) -> Iterator[str]:
     if any(one["Role"] != "server" for one in down):
         yield "Start the clients that are down, or skip one with `rostra force-leave NODE`; it must then join again."
     if len(down) < len(awaited):
-        yield "If a live node stays on this list, check that it can reach a server, and upgrade its agent if it is old."
+        yield "If a live node stays on this list, check that it can reach a server."
 
 
 def _rotate(call: Call) -> None:

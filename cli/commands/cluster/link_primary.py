@@ -10,7 +10,7 @@ from rostra.cli.commands.shared.host_denies import WITHOUT_SERVERS
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.outage import without_servers
 from rostra.cli.output import columns, say, warn
-from rostra.wire.conventions.site_changes import SiteChanges, describe, to_json
+from rostra.wire.conventions.site_changes import describe
 from rostra.wire.values.shell import shell_words
 
 #: Above the agent's limit for a promotion or a comparison with the primary.
@@ -54,8 +54,7 @@ def _follow(call: Call) -> int:
         result = _change_primary(call, "follow", {"Datacenter": name, "Force": call["force"]})
     if call.print_if_json(result):
         return 0 if result["Done"] else 2
-    sites = result.get("Sites") or to_json([SiteChanges("this datacenter", result["Lost"])])  # an older agent has none
-    for line in describe(sites, is_done=result["Done"]):
+    for line in describe(result["Sites"], is_done=result["Done"]):
         say(line)
     if any(lost.startswith("token ") for lost in result["Lost"]):
         say("An agent that uses one of these tokens needs a new one: set it with `rostra acl set-agent-token`.")

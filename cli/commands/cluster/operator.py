@@ -10,7 +10,7 @@ from rostra.cli.api import ApiError, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.cluster import cluster_ca
 from rostra.cli.errors import Failed, failing
-from rostra.cli.output import columns, joined, note, say, warn
+from rostra.cli.output import columns, joined, note, say
 from rostra.wire.values.shell import shell_words
 
 _RAFT = path("operator", "raft", "configuration")
@@ -305,13 +305,6 @@ def _revoke(call: Call) -> None:
         else:
             reply = call.client.put(path("operator", "node", name, "revoke"), query={"report": "true"})
         report = call.client.decoded(reply)
-    if not isinstance(report, dict):
-        say(f"{name} is disconnected, and its key is revoked.")
-        warn(
-            "an older agent or server may have left tokens valid. Check `rostra acl token list`,"
-            " or run this command again after the upgrade."
-        )
-        return
     if not report["KeyRevoked"]:
         say(f"{name} is not a member, and no key is left to revoke: it was revoked before, or removed long ago.")
     elif name in report["SparedNodes"]:

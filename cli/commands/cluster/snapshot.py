@@ -101,7 +101,7 @@ def _warn_of_token_losses(call: Call, file: IO[bytes]) -> None:
     """Print the services that lose their token. A failure must not prevent the restore."""
     if not file.seekable():
         return
-    with suppress(Failed):  # an older agent lacks the route, and the restore reports any other error
+    with suppress(Failed):  # Consul lacks the route, and the restore reports any other error
         for line in _token_losses(_upload_for_preview(call, file)):
             note(line)
     file.seek(0)
@@ -182,7 +182,7 @@ def _preview(call: Call, file: IO[bytes]) -> None:
 
 
 def _compare_at_servers(call: Call, file: IO[bytes]) -> Any:
-    """Return what a restore would change at each site, or {} if the servers cannot tell, as older ones cannot."""
+    """Return what a restore would change at each site, or {} if the servers cannot tell."""
     try:
         return _upload_for_preview(call, file)
     except Failed as e:

@@ -31,7 +31,7 @@ def _register(call: Call) -> None:
     query = {"create-token": "1" if call["create-token"] else None}
     for service in services if call["create-token"] else ():
         _check_token_can_be_created(call, service)
-    node = ""  # an older agent does not name it
+    node = ""
     for service in services:
         with failing(f"Error registering service {service['Name']!r}"):
             done = call.client.put(path("agent", "service", "register"), service, query)
@@ -84,20 +84,17 @@ def _why_unhealthy(call: Call, node: str, service_id: str) -> str:
 def _check_token_can_be_created(call: Call, service: Mapping[str, object]) -> None:
     """Raise Failed unless the agent supports -create-token for this service. The check changes nothing.
 
-    An older agent would ignore the option, and store the caller's own token with the service.
+    Consul's agent would ignore the option, and store the caller's own token with the service.
     """
     with failing(f"Error registering service {service['Name']!r}"):
         try:
-            answer = call.client.put(path("agent", "service", "register", "preview"), service, {"create-token": "1"})
+            call.client.put(path("agent", "service", "register", "preview"), service, {"create-token": "1"})
         except ApiError as error:
             if error.code == 400:
                 raise Failed(joined(error.text.splitlines(), "\n  ")) from None
-            if error.code not in (404, 405):
-                raise
-        else:
-            if "CreatesToken" in call.client.decoded(answer):
-                return
-        raise Failed("this agent does not support -create-token: upgrade it, or put a token in the definition")
+            if error.code in (404, 405):
+                raise Failed("this agent does not support -create-token: put a token in the definition") from None
+            raise
 
 
 def _deregister(call: Call) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands.shared.timeline import TIME_RANGE, check_time_range, time_range
+from rostra.cli.commands.shared.timeline import TIME_RANGE, time_range
 from rostra.cli.errors import Failed, UsageError, failing, failing_on_os_error
 from rostra.cli.output import as_json, columns, note, say
 from rostra.cli.stop_signals import unwinding_on_stop
@@ -33,7 +33,6 @@ def _lines(call: Call, **asked: str | int | None) -> Iterator[bytes]:
 
 
 def _show(call: Call) -> None:
-    check_time_range(call)
     asked = {name: call.flags.get(name) or None for name in ("actor", "kind", "name")} | time_range(call)
     found = [json.loads(line) for line in _lines(call, limit=call["n"], **asked)]
     entries = [one for one in found if "End" not in one]

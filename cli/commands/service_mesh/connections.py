@@ -52,7 +52,7 @@ def _ask(call: Call, method: str) -> Any:
 def _say_what_is_missing(response: Any) -> None:
     for one in response["Silent"]:
         why = (
-            "it is not running, or is too old; see `rostra doctor` on that node"
+            "it is not running; see `rostra doctor` on that node"
             if one["Proxy"]
             else "run this command on that node with -local"
         )

@@ -449,7 +449,7 @@ def _across_sites(check: _Check, upstream: Json) -> Json:
         "site": upstream.get("DestinationPeer") or upstream.get("Datacenter"),
         "kind": upstream.get("DestinationType"),
     }
-    facts = check.call.client.find(mesh_sites.FACTS, query)  # an older agent has no such route
+    facts = check.call.client.find(mesh_sites.FACTS, query)
     return facts if facts and facts.get("Routes") else {}
 
 
@@ -645,7 +645,7 @@ def _through_listener(check: _Check, upstream: Json, chain: Json, service: str, 
         request = request._replace(attempts=min(request.attempts, instances or request.attempts))
     connections = None if target else _envoy_connections(check, chain)
     result = send(name, at, request, service)
-    # Envoy can try for longer than the test waits, with a short timeout or the listeners of an earlier release.
+    # Envoy can try for longer than the test waits, with a short timeout.
     if result.status == OK and connections is not None and connections == _envoy_connections(check, chain):
         why = f"the connection through {at} stayed open, but Envoy has not reached any instance"
         result = Result(FAIL, name, why, f"run `rostra mesh check {shell_words(service)}` on a host of that service")

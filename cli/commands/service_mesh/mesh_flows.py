@@ -93,8 +93,6 @@ def _show(name: str, call: Call) -> None:
     times = {flag: api_time(flag, call[flag]) for flag in ("since", "until") if call[flag]}
     while True:
         answer = _ask(call, by=by, **times)
-        if call["until"] and "Since" not in answer:
-            raise Failed("the agent is too old for -until: upgrade it, or give another one with -http-addr")
         if name == "top":
             answer["Flows"] = sorted(answer["Flows"], key=lambda row: -row["Requests"])[:_TOP_ROWS]
         if call["follow"]:
@@ -157,7 +155,7 @@ def _ask(call: Call, **query: str) -> Json:
 
 def _gaps(answer: Json, *, with_clocks: bool = True) -> Iterator[str]:
     if answer["Silent"]:
-        why = "the agent is down, is too old, or has proxy.ledger_mb = 0"
+        why = "the agent is down, or has proxy.ledger_mb = 0"
         yield f"the flows of {', '.join(answer['Silent'])} are missing: {why}"
     if answer["Truncated"]:
         yield "some flows are missing: a host has lost them, or there are too many; narrow the query"
@@ -170,7 +168,7 @@ def _gaps(answer: Json, *, with_clocks: bool = True) -> Iterator[str]:
 def _table(headings: list[str], rows: list[Json]) -> str:
     def cell(row: Json, heading: str) -> str:
         field, shown = _COLUMNS.get(heading, (heading if heading in row else heading.capitalize(), str))
-        return (field in row and shown(row[field])) or "-"  # an older agent lacks some fields
+        return (field in row and shown(row[field])) or "-"  # not every row has every field
 
     return columns([headings, *([cell(row, heading) for heading in headings] for row in rows)])
 

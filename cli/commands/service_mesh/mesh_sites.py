@@ -107,8 +107,6 @@ def _steps(facts: Json, target: Json) -> Iterator[Result]:
         yield Result(SKIP, title, "the token sees no instance", _READS_ALL)
     else:
         fix = f"{see}; each instance needs a sidecar and must match the subset"
-        if name:
-            fix += ", and its agent must be 0.3 or newer (`rostra doctor` there names older ones)"
         yield Result(FAIL, title, f"no healthy instance ({target['Total']} in the mesh)", fix)
     if name:
         yield from _gateways(facts, target)
@@ -270,12 +268,7 @@ def of_source(
     for service in sorted({one["Service"] for one in local}):
         yield explained(client, f"export and intention {name} => {service}", name, service, request_path)
     title = f"endpoints of {destination}"
-    nodes = [node for target in local for node in healthy(target)]
-    outdated = set(nodes).intersection(facts.get("OutdatedNodes", ()))
-    count = sum(node not in outdated for node in nodes)
-    if outdated:
-        found = f"the agents of these nodes are too old for calls from other sites: {', '.join(sorted(outdated))}"
-        yield Result(NOTE if count else FAIL, title, found, "upgrade them; until then, such calls avoid them")
+    count = sum(len(healthy(target)) for target in local)
     if count:
         yield Result(OK, title, f"{count} healthy")
     elif facts["FilteredByACLs"]:

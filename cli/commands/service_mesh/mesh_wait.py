@@ -110,8 +110,6 @@ class _Waiter:
         proxies = proxies_of(self._call.client, self.service)
         names = set[str]()
         for proxy in [one for one in proxies if one["ID"] == f"{self.service}-sidecar-proxy"] or proxies:
-            if "Upstreams" not in proxy:
-                raise UsageError("this agent is too old for `mesh wait`: upgrade it")
             if proxy["Upstreams"] is None:
                 why = next(iter(proxy["Problems"]), "it is starting, or waits for its configuration")
                 raise Failed(f"{proxy['ID']} is not ready: {why}")

@@ -88,7 +88,7 @@ def _continue_index(source: Client, target: Client, *, is_preview: bool) -> str:
     try:
         target.put(path("rostra", "index"), {"Above": highest})
     except ApiError as e:
-        return f"{difference}: that needs operator:write, and feature level 6 on this agent and the servers ({e.text})"
+        return f"{difference}: that needs operator:write ({e.text})"
     return ""
 
 

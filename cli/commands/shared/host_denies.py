@@ -56,7 +56,7 @@ def blocked(call: Call, source: str, destination: str) -> Blocked | None:
     """Return the known host denies of a call, or None if there are none."""
     try:
         rows = _read(call, {"source": source, "destination": destination})["Denies"]
-    except Failed:  # an older agent; any other error recurs in the caller's next request
+    except Failed:  # Consul lacks the route; any other error recurs in the caller's next request
         return None
     return Blocked(rows, _runs_on(call.client, destination, {row["Node"] for row in rows})) if rows else None
 
@@ -116,8 +116,6 @@ def _change(method: str, call: Call) -> int:
         reply = client.request(method, _PATH, query, b"")
         if reply.status == 403 and "only root" in reply.text:
             raise Failed(f"run this as root on the agent's host, with {SOCKET_FLAG}")
-        if reply.status == 404:
-            raise Failed("this agent is too old for host denies: upgrade it")
         result = client.decoded(reply)
     if not call.print_if_json(result):
         states = ("was already", "is now") if method == "PUT" else ("was not", "is no longer")
@@ -153,7 +151,7 @@ COMMANDS = {
         "Deny a caller at this host, whatever the intentions say",
         partial(_change, "PUT"),
         (
-            Flag("force", "Set it even if a name looks like a list, or max_feature_level holds this node.", "switch"),
+            Flag("force", "Set it even if a name looks like a list.", "switch"),
             FORMAT,
         ),
         http_flags="agent",

@@ -44,7 +44,7 @@ def with_own_token(call: Call, service: str) -> Call:
 def as_root(call: Call) -> Call:
     """Return a call that uses the agent's Unix socket, on which root needs no token to act on this host.
 
-    Return `call` itself for another user or agent. It keeps its token, which an older agent needs.
+    Return `call` itself for another user or agent.
     """
     if os.geteuid() != 0 or call.client.address.startswith("unix://") or not os.path.isdir(CONFIG_DIR):
         return call

@@ -21,8 +21,7 @@ def status_of(row: Json) -> str:
 
 def usable_instances(call: Call, service: str, expression: str | None = None) -> list[Json]:
     """Return the instances that the mesh can use, at least as the last resort."""
-    rows = call.client.get(path("health", "connect", service), {"mesh": USABLE, "filter": expression})
-    return [row for row in rows if serves(status_of(row))]  # an older agent ignores `mesh`
+    return list(call.client.get(path("health", "connect", service), {"mesh": USABLE, "filter": expression}))
 
 
 def still_serving(call: Call, service: str, candidates: list[Json]) -> Iterator[str]:

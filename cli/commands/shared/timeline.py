@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import Any
 
-from rostra.cli.api import ApiError, path
+from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.versions import command_line, time_of
-from rostra.cli.errors import Failed, UsageError, failing
+from rostra.cli.errors import UsageError, failing
 from rostra.cli.output import columns, note, say
 from rostra.runtime.observability.escape import escape
 
@@ -23,19 +22,6 @@ _OUTPUT_CHARS_MAX = 80
 _VERSIONED = ("config", "intention", "policy", "key")
 
 
-def _get(call: Call, route: str, query: dict[str, str]) -> Any:
-    if (found := call.client.find(route, query)) is None:
-        raise Failed("the agent is too old for this: upgrade it, or give another one with -http-addr")
-    return found
-
-
-def check_time_range(call: Call) -> None:
-    """Raise Failed if a time range is given to an agent from before the timeline, which would ignore it."""
-    if call["since"] or call["until"]:
-        with failing("Cannot use -since or -until"), suppress(ApiError):  # only the route's existence matters
-            _get(call, path("rostra", "timeline"), {"since": "0", "stale": "1"})
-
-
 def time_range(call: Call) -> dict[str, str]:
     return {flag: time_of(call, flag) for flag in ("since", "until") if call[flag]}
 
@@ -46,9 +32,7 @@ def _show(
     """Print the entries of a route. Return those that were printed as a table."""
     query = {**time_range(call), "limit": str(call["n"]), **filters}
     with failing("Error reading the history"):
-        found = _get(call, route, {name: value for name, value in query.items() if value})
-    if filters.get("deleted") and any(entry["Action"] != "removed" for entry in found["Entries"]):
-        raise Failed("Error: the agent or its server is too old for -deleted: upgrade it, or omit the flag")
+        found = call.client.get(route, {name: value for name, value in query.items() if value})
     if call.print_if_json(found):
         return []
     entries: list[Entry] = found["Entries"]

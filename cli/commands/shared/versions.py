@@ -76,9 +76,6 @@ def request(call: Call, method: str, path: str, query: Json | None = None) -> An
     reply = call.client.request(method, f"/v1/rostra/{path}", query, None if method == "GET" else b"")
     if reply.status in (400, 409, 410):
         raise Refused(reply.text, reply.status)
-    is_newer_route = path.startswith(("undo/", "purge/"))  # these never respond with 404 themselves
-    if reply.status == 404 and (is_newer_route or call.client.find("/v1/rostra/history/status") is None):
-        raise Failed("Error: the agent is too old for this: upgrade it, or give another one with -http-addr")
     return call.client.decoded(reply)
 
 
@@ -254,7 +251,7 @@ def _state_at(call: Call, target: _Target, point: str) -> Any:
         return request(call, "GET", path, query)
     except Refused as error:
         if error.http_status == 410 and "recurse" in query:
-            with suppress(Refused):  # an older agent lacks the parameter
+            with suppress(Refused):  # the first error says more
                 return request(call, "GET", path, query | {"partial": ""})
         raise
 

@@ -55,10 +55,7 @@ def _show_other_clients(call: Call, name: str, candidates: list[dict[str, Any]])
 
 
 def _refused(call: Call, name: str) -> list[dict[str, str]]:
-    """Return the instances that are registered with an agent but were rejected by the servers.
-
-    Older agents do not report such instances.
-    """
+    """Return the instances that are registered with an agent but were rejected by the servers."""
     names = [name, f"{name}-sidecar-proxy"] if call["connect"] else [name]
     where = path("internal", "refused-registrations")
     return [one for each in names for one in call.client.find(where, {"name": each}) or ()]

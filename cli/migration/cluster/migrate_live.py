@@ -44,7 +44,7 @@ def _step(name: str, call: Call) -> int:
     body["Discard"] = any(call.flags.get(flag) for flag in ("force", "prune", "discard-bypassed", "fence-afterwards"))
     if name in ("share-root", "follow"):
         body |= _consul_access(call)
-    if call.flags.get("discard-refused"):  # older agents refuse these two fields
+    if call.flags.get("discard-refused"):
         body["DiscardRefused"] = True
     if (hold_s := call.flags.get("hold", HOLD_S)) != HOLD_S:
         body["Hold"] = f"{hold_s:f}s"
@@ -109,7 +109,7 @@ def _await_first_copy(call: Call) -> list[str]:
 def _read_status(call: Call) -> dict[str, Any]:
     status = call.client.find(_ROUTE)
     if status is None:
-        raise Failed(f"{call.client.address} is Consul or an older Rostra: give Rostra's own port with -http-addr")
+        raise Failed(f"{call.client.address} is not Rostra: give Rostra's own port with -http-addr")
     return dict(status)
 
 
