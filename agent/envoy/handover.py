@@ -259,7 +259,7 @@ class _Observation:
         if not names:  # an escape hatch has renamed it, or the upstream is closed
             return is_late and self._id in feed.proxies and feed.is_current(self._id)
         refusals = (feed.session.refused.get((LISTENERS, name)) for name in names)
-        if any(one and "already in use" in one.reason for one in refusals):  # a process of an earlier release
+        if any(one and "already in use" in one.reason for one in refusals):  # it has not shared its port in time
             return True
         return await self._envoy_listens(key)
 

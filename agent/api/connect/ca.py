@@ -78,6 +78,8 @@ async def _change(
 ) -> Response:
     args |= {"force": request.query.all("force"), "with_warnings": True}
     outcome = await agent.servers.call(method, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
+    if not isinstance(outcome, dict):  # from an older server
+        outcome = {"is_rotating": outcome, "warnings": ()}
     headers = {"X-Rostra-Rotation": "begun"} if outcome["is_rotating"] else {}
     if outcome["warnings"]:
         headers[WARNINGS_HEADER] = json.dumps(outcome["warnings"])

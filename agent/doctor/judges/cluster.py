@@ -139,8 +139,10 @@ _STORE_THE_MESH = (
 def offline_start(facts: Facts) -> Verdict:
     if facts.api is None or facts.api.error:
         return no_api(facts)
-    if facts.api.offline is None:
+    if facts.api.offline_skipped:
         return NotRun(facts.api.offline_skipped)
+    if facts.api.offline is None:
+        return not_applicable("the agent reports no stored state")
     return [Problem(text) for text, has_ended in _remaining_times(facts.api.offline) if has_ended]
 
 

@@ -23,6 +23,6 @@ def test_only_transparent_proxies_depend_on_virtual_addresses() -> None:
     assert "proxy c needs" in found
 
 
-def test_attachment_stays_readable_for_earlier_releases_until_ports_are_owned() -> None:
-    assert not {"owns_ports", "moved_ports"} & json.loads(Attachment("").encoded()).keys()
+def test_attachment_drops_the_check_tokens_that_a_release_has_stored() -> None:
+    assert b"secret" not in Attachment.of({"address": "", "check_tokens": {"disk": "secret"}}).encoded()
     assert Attachment.of(json.loads(Attachment("", owns_ports=True).encoded())).owns_ports

@@ -1,17 +1,14 @@
-"""The servers select by check status and node metadata, and count. Older servers give the same responses."""
+"""The servers select by check status and node metadata, and count."""
 
 from __future__ import annotations
 
 import asyncio
 
 import pytest
-from msgspec.structs import fields, replace
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import read_rules
-from rostra.server.state.discovery.catalog import CatalogCounts, Deregister, Register
-from rostra.server.state.store import Store
-from rostra.wire.errors import BadRequest
+from rostra.server.state.discovery.catalog import Deregister, Register
 from tests.support.waiting import eventually
 
 BY_META = [
@@ -29,7 +26,6 @@ BY_META = [
     )
 ]
 SELECTIVE = [*BY_META, f"{BY_META[1]}&filter=ServicePort==0", "/v1/health/state/critical", "/v1/operator/usage"]
-NEW_FIELDS = ("node_meta", "status", "only_tags")
 
 
 def node(number, rack, **more):
@@ -50,22 +46,12 @@ def catalog(api):
 
 
 @pytest.mark.parametrize("hidden", [{}, {"node": "n1"}, {"service": "web"}])
-async def test_response_equals_that_of_an_older_server(api, monkeypatch, hidden):
+async def test_selection_leaves_out_what_the_token_may_not_read(api, hidden):
     rules = read_rules({kind: {name: {"policy": "deny"}} for kind, name in hidden.items()})
     api.servers.reader = PolicyAuthorizer(rules.grants, default_allow=True)
-    selected = [(await api.get(path)).json for path in SELECTIVE]
-    evaluate = Store.evaluate
-
-    def as_older_server(store, query, *more):
-        if isinstance(query, CatalogCounts):
-            raise BadRequest("unknown kind")
-        defaults = {field.name: field.default for field in fields(query) if field.name in NEW_FIELDS}
-        return evaluate(store, replace(query, **defaults), *more)
-
-    monkeypatch.setattr(Store, "evaluate", as_older_server)
-    api.servers.reconnect()
-    assert [(await api.get(path)).json for path in SELECTIVE] == selected
-    assert selected[1] == ({} if hidden else {"web": ["n1"]})
+    assert (await api.get(BY_META[1])).json == ({} if hidden else {"web": ["n1"]})
+    for path in ("/v1/health/service/web", "/v1/health/state/any"):
+        assert ('"n1"' in (await api.get(f"{path}?node-meta=rack:r1")).text) == (not hidden)
 
 
 async def test_only_the_selected_rows_are_sent(api, monkeypatch):

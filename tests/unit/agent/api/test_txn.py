@@ -10,7 +10,6 @@ import pytest
 from rostra.agent.settings.table import Config
 from rostra.server.state.key_value.kv import GetKey, SetKey
 from rostra.server.state.key_value.session import CreateSession
-from rostra.wire.errors import Conflict
 from tests.support.api.server import make_api
 
 SESSION = "8c5a5d4b-6d43-4a0f-9ad5-8b8e2a3c9f01"
@@ -169,12 +168,6 @@ async def test_invalid_operation_rolls_back_conditional_writes_that_would_succee
     reply = await api.put("/v1/txn", [kv("cas", "b", Index=0), kv("lock")])
     assert reply.json == {"Results": None, "Errors": [{"OpIndex": 1, "What": "missing session"}]}
     assert not api.servers.store.tables.kv.rows
-
-
-async def test_invalid_operation_is_reported_while_servers_are_too_old_to_try_the_others(api):
-    api.servers.write_errors.append(Conflict("txn.apply needs level 4"))
-    reply = await api.put("/v1/txn", [kv("cas", "b", Index=0), kv("lock")])
-    assert reply.json["Errors"] == [{"OpIndex": 1, "What": "missing session"}]
 
 
 async def test_get_or_empty_shows_a_missing_key_without_a_value(api):

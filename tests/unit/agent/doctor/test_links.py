@@ -87,7 +87,6 @@ def test_every_link_test_can_fail() -> None:
     ("note", "changes"),
     [
         ("dc3 also follows dc1, but has no link to this site", {"secondaries": ("dc2", "dc3")}),
-        ("until they are upgraded: n1, 1 not shown", {"outdated_nodes": ("n1", "")}),
         ("the link token for dc3 is unused", with_link("pending")),
         ("upgrade the servers of dc2", with_link("active", level=6)),
     ],

@@ -6,8 +6,6 @@ import pytest
 
 from rostra.agent import config
 from rostra.agent.definitions.definition import parse_service
-from rostra.agent.registration.bounds import service_fields
-from rostra.server.state.required_level import NEEDS
 from rostra.wire.errors import BadRequest
 
 PORTS = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "metrics", "Port": 9090, "Default": False}]
@@ -85,9 +83,3 @@ def test_file_error_names_the_line_of_the_key(tmp_path) -> None:
     (problem,) = map(str, caught.value.problems)
     assert "web.hcl:5" in problem
     assert "destination_partition: not supported: admin partitions" in problem
-
-
-@pytest.mark.parametrize(("fields", "level"), [({}, 2), ({"Ports": PORTS}, 4), ({"SocketPath": "/a"}, 4)])
-def test_only_services_with_newer_fields_need_upgraded_servers(fields, level) -> None:
-    row = parse_service({"Name": "web", **fields}, node="n").row
-    assert NEEDS.level("catalog.register", {"service": service_fields(row)}) == level

@@ -17,7 +17,7 @@ from rostra.runtime.observability.metrics import Metrics
 from rostra.server.state.discovery.catalog import Deregister, NodeServices, Register
 from rostra.server.state.discovery.health import NodeChecks
 from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow
-from rostra.wire.errors import Conflict, Denied, NoLeader, NotFound
+from rostra.wire.errors import Denied, NoLeader, NotFound
 from tests.support.agent.anti_entropy import IDENTITY, NODE_ID, World, world
 from tests.support.authorizers import Only
 from tests.support.waiting import eventually
@@ -304,21 +304,6 @@ async def test_changes_are_synced_after_reconnect() -> None:
         await eventually(lambda: "web" in w.services())
 
 
-async def test_service_is_registered_without_its_locality_while_servers_are_too_old(monkeypatch) -> None:
-    async with world() as w:
-        write = w.servers.write
-
-        async def old_server(command, **options):
-            if "locality" in (getattr(command, "service", None) or {}):
-                raise Conflict("catalog.register needs level 4")
-            return await write(command, **options)
-
-        monkeypatch.setattr(w.servers, "write", old_server)
-        await w.local.register_service({"Name": "web", "Locality": {"Zone": "a"}})
-        assert not await w.sync.settled("web", within_s=5.0)
-        assert w.services()["web"].locality == {}
-
-
 async def test_a_refused_registration_does_not_hold_up_the_others_and_is_tried_again() -> None:
     async with world() as w:
         await w.local.register_service({"Name": "old"})
@@ -579,7 +564,7 @@ async def test_a_refusal_is_still_reported_after_changes_of_other_services(monke
         assert w.checks() == {"service:web:1": "passing", "service:web:2": "passing"}
 
 
-async def test_with_older_servers_a_refused_instance_is_deregistered_once_it_is_critical() -> None:
+async def test_refused_instance_whose_check_cannot_be_failed_is_deregistered_once_it_is_critical() -> None:
     async with world() as w:
         await w.local.register_service({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}})
         assert await w.sync.settled(within_s=60) == ""

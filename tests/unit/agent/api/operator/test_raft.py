@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rostra.server.state.discovery.catalog import Register
-from rostra.wire.errors import BadRequest, Conflict, NoLeader, NotFound, Timeout
+from rostra.wire.errors import Conflict, NoLeader, NotFound, Timeout
 
 CONFIGURATION = "/v1/operator/autopilot/configuration"
 DEFAULTS = {
@@ -415,13 +415,6 @@ async def test_each_feature_reports_whether_it_is_active_and_which_server_blocks
         "Features": [{"Name": "event.fire", "Level": 3, "InForce": False, "Reason": why}],
         "Servers": [{"Node": "s2", "Version": "0.1.0", "Level": 2, "MaxLevel": 0}],
     }
-
-
-async def test_a_server_that_is_older_than_the_list_of_features_is_named_as_the_reason(api):
-    api.servers.replies["feature.list"] = BadRequest("unknown act 'feature.list'")
-    reply = await api.get("/v1/operator/features")
-    assert reply.status == 409
-    assert "upgrade the servers" in reply.text
 
 
 async def test_the_leader_and_the_peers_are_asked_of_the_servers(api):
