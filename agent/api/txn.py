@@ -79,6 +79,8 @@ async def transaction(request: Request, agent: Agent) -> Response:
         return _answer(names, _with_errors((denied, ()), list(parts), invalid))
     if not all(isinstance(part, LOOKS) for part in valid):
         outcome = await _write(request, agent, valid, is_aborted=bool(invalid))
+        if not outcome[0] and any(isinstance(part, SetKey) and part.acquire for part in valid):
+            await agent.known_locks.refresh_lease(request.query.get("dc"))
         return _answer(names, _with_errors(outcome, list(parts), invalid))
     args: TxnRead = {"parts": tuple(map(encode_value, valid)), "mode": read_options(request, agent).mode}
     answer = await agent.servers.call(TXN_READ, args, caller=request.caller)

@@ -242,7 +242,8 @@ class StoreServers:
             closed = self.store.tables.closed_locks
             row = closed.get(args["key"]) or closed.get(ALL_KEYS)
             timers = {"ends_in_ms": 26_500, "closed_ms": row.closed_ms if row else 0}
-            return over_the_wire({**about_lock(self.store.tables, args["key"]), **timers})
+            slots = {"closed_slots": self.store.tables.closed_slots.get(args["key"], [])}
+            return over_the_wire({**about_lock(self.store.tables, args["key"]), **timers, **slots})
         if kind == "txn.read":
             outcome = Looks(over_the_wire(args["parts"])).outcome(self.store.tables)
             return over_the_wire({"outcome": outcome, "known_leader": True, "last_contact_ms": self.last_contact_ms})
