@@ -133,7 +133,6 @@ class SiteStatus(NamedTuple):
     local_denies: int = 0
     gateways: tuple[tuple[str, int, int], ...] = ()  # (site, healthy, all) of mesh gateways; this site is ""
     secondary_replication: tuple[tuple[str, Replication], ...] = ()  # at a primary: by secondary
-    outdated_nodes: tuple[str, ...] = ()
 
 
 class OfflinePart(NamedTuple):

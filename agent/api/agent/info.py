@@ -109,7 +109,7 @@ async def version(request: Request, agent: Agent) -> Response:
     shown: dict[str, object] = {"SHA": "", "BuildDate": _NO_DATE, "HumanVersion": _announced(agent)}
     shown["Rostra"] = __version__
     if not remote_address(request.remote):  # for `rostra doctor`, which may have no token
-        shown["HTTPFastPath"] = {"DisabledBy": agent.fast_path.disabled_by}
+        shown["HTTPFastPath"] = {"DisabledBy": agent.fast_path.disabled_by, "Problem": ""}  # never set, but released
         shown["ConsulAPI"] = {"Setting": agent.config.consul_api, "Differences": agent.api_differences.as_json()}
     return json_response(shown)
 

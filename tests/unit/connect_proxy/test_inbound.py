@@ -8,12 +8,12 @@ from rostra.connect_proxy.inbound import Inbound, decide
 from rostra.connect_proxy.session import Refusal
 from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot, Rule
 
-EXACT_ALLOW = Rule("api", "allow", 9, "ea")
-EXACT_DENY = Rule("api", "deny", 9, "ed")
-ANY_ALLOW = Rule("*", "allow", 8, "aa")
-ANY_DENY = Rule("*", "deny", 8, "ad")
-FAR_ALLOW = Rule("api", "allow", 6, "fa")
-FAR_DENY = Rule("*", "deny", 5, "fd")
+EXACT_ALLOW = Rule("api", "allow", 9, "ea", "web")
+EXACT_DENY = Rule("api", "deny", 9, "ed", "web")
+ANY_ALLOW = Rule("*", "allow", 8, "aa", "web")
+ANY_DENY = Rule("*", "deny", 8, "ad", "web")
+FAR_ALLOW = Rule("api", "allow", 6, "fa", "*")
+FAR_DENY = Rule("*", "deny", 5, "fd", "*")
 
 
 def snapshot(*rules: Rule, default_allow: bool = False) -> ProxySnapshot:

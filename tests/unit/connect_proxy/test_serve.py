@@ -404,7 +404,7 @@ def test_a_handshake_that_never_ends_is_cut(mesh):
 
 
 def test_an_intention_decides_and_the_refusal_names_it(mesh, eventually):
-    rules = (Rule("caller", "deny", 9, "id-9"), Rule("*", "allow", 8, "id-8"))
+    rules = (Rule("caller", "deny", 9, "id-9", "web"), Rule("*", "allow", 8, "id-8", "web"))
     server = mesh.server(mesh.app(), intentions=rules)
     denied = mesh.client(server)
     allowed = mesh.client(server, service="other")
@@ -437,7 +437,7 @@ def test_a_deny_closes_the_open_connections_of_that_source_only(mesh):
     kept = other.connect("upstream:web")
     for connection in [*opened, kept]:
         assert exchange(connection, b"x") == b"x"
-    server.change(intentions=(Rule("caller", "deny", 9, "the-id"),))
+    server.change(intentions=(Rule("caller", "deny", 9, "the-id", "web"),))
     assert all(is_closed(connection) for connection in opened)
     assert exchange(kept, b"still") == b"still"
     assert server.stats["cut_off"] == 5

@@ -128,7 +128,6 @@ def test_the_datacenter_is_passed_on_by_every_command_that_has_it_in_consul(
 
 
 def test_create_token_registers_nothing_at_an_agent_that_would_ignore_it(rostra_cli, agent):
-    agent.on("PUT", "/v1/agent/service/register/preview", {"Changes": []})
     done = rostra_cli("services", "register", "-create-token", "-name=web")
     assert done.status == 1
     assert "does not support -create-token" in done.err

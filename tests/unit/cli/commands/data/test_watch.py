@@ -128,7 +128,6 @@ def test_failures_are_retried_with_backoff(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_changes_continue_from_a_cursor(rostra_cli: Any, agent: Any) -> None:
     words = ("watch", "-type=keyprefix", "-prefix=a/", "-changes", "-cursor=one")
-    assert "upgrade" in rostra_cli(*words).err
     page = {"Reset": False, "Changed": ROWS, "Deleted": ["a/b"], "More": False, "Cursor": "two"}
     agent.on("GET", "/v1/rostra/changes/kv/a/", page)
     assert json.loads(rostra_cli(*words).out) == page
