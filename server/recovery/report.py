@@ -142,7 +142,7 @@ def describe_closed_locks() -> Iterator[str]:
     closed_s = closed_ms(LOCK_DELAY_DEFAULT_MS, 0) / 1000
     yield (
         f"No lock can be acquired for {closed_s:g} s after the server starts, so that earlier holders can stop."
-        " The holders in the kept state lose their locks too."
+        " All sessions end, so the holders in the kept state lose their locks too."
         " A node's raised session_failure_timeout prolongs that time."
     )
     yield (

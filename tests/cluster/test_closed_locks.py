@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -71,6 +73,8 @@ async def test_recovery_closes_all_locks_and_shows_no_holder_of_the_older_state(
         seen = await link.read(GetKey("held"), min_index=(await link.barrier("default")).index)
         assert [read_row(KVRow, row).session for _, row in seen.rows] == [""]
         node = (await cluster.leading()).node
+        assert not node.tables.sessions.rows
+        await node.own_write(CreateSession("holder", "s1", node_checks=()))
         assert await node.own_write(SetKey("free", b"", acquire="holder")) is False
         await eventually(lambda: not marker.exists())
         await cluster.stop("s1")
@@ -84,6 +88,30 @@ async def test_recovery_closes_all_locks_and_shows_no_holder_of_the_older_state(
         node.lock_timers.open("")
         assert await node.own_write(slot) is True
         assert await node.own_write(SetKey("free", b"", acquire="holder")) is True
+
+
+async def test_recovery_spares_a_session_whose_creation_was_waiting_for_it(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        node = (await with_sessions(cluster, "earlier")).node
+        duty = closed_locks.ClosedLocks(node, tmp_path / "marker")
+        node.recovered_at = node.clock()
+
+        await asyncio.gather(node.own_write(CreateSession("new", "s1", node_checks=()), hold_s=30), duty.run_once())
+
+        assert node.tables.sessions.rows.keys() == {"new"}
+
+
+async def test_leader_lists_a_slot_while_it_is_closed(tmp_path: Path) -> None:
+    async with Cluster(tmp_path, 1) as cluster:
+        server = await with_sessions(cluster, "holder")
+        await server.node.own_write(SetKey("pool/holder", b"", SEMAPHORE_FLAGS, acquire="holder"))
+        await server.node.own_write(SetKey("pool/.lock", b'{"Limit": 2, "Holders": ["holder"]}', SEMAPHORE_FLAGS))
+        await server.node.own_write(DestroySession("holder"))
+        why = partial(cluster.session(server).call, "lock.why", {"key": "pool/.lock"})
+
+        assert list((await why())["closed_slots"]) == ["pool/holder"]
+        server.node.lock_timers.open("pool/holder")
+        assert not (await why())["closed_slots"]
 
 
 async def test_leader_deducts_no_silence_before_the_barrier_of_a_follower_that_died(

@@ -48,6 +48,9 @@ class Leader(Protocol):
     @property
     def tables(self) -> Tables: ...
 
+    @property
+    def has_outdated_holders(self) -> bool: ...
+
     def is_lock_delayed(self, key: str) -> bool: ...
 
     def hash_of(self, secret: str) -> str:

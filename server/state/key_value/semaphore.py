@@ -58,13 +58,6 @@ def semaphore_of(tables: Lookups, key: str, session_id: str) -> str:
     return beside if beside and session_id in (listed_holders(tables, beside) or ()) else ""
 
 
-def only_contends(tables: Lookups, key: str, session_id: str) -> bool:
-    """Return whether `key` is the contender key of a session that is waiting for a slot."""
-    beside = _beside(key, session_id)
-    holders = listed_holders(tables, beside) if beside else None
-    return holders is not None and session_id not in holders
-
-
 def begins_to_contend(tables: Lookups, key: str, session_id: str) -> bool:
     """Return whether `key` is a contender key whose acquisition gives its session no slot."""
     beside = _beside(key, session_id)

@@ -26,11 +26,10 @@ from rostra.server.state.engine.effects import SessionCreated, SessionEnded, Ses
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Pair, Resource, Table, add, take
 from rostra.server.state.engine.rows import SessionRow, session_row
-from rostra.server.state.engine.transaction import PublicQuery, ServerCommand, Tables, Tx, View
+from rostra.server.state.engine.transaction import Leader, PublicQuery, ServerCommand, Tables, Tx, View
 from rostra.server.state.key_value import kv
-from rostra.server.state.key_value.lock import RECOVERED, Ending, session_of
-from rostra.server.state.key_value.semaphore import only_contends
-from rostra.wire.errors import BadRequest, Conflict
+from rostra.server.state.key_value.lock import RECOVERED, Ending
+from rostra.wire.errors import BadRequest, Conflict, NoLeader
 
 LOCK_DELAY_MS_MAX = 60_000
 
@@ -57,6 +56,12 @@ class CreateSession(Struct, frozen=True):
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.session_write(self.node)
+
+    def before_log(self, leader: Leader) -> CreateSession:
+        """Raise NoLeader while `TakeAllLocks` is due, which would end the new session too."""
+        if leader.has_outdated_holders:
+            raise NoLeader
+        return self
 
     def apply(self, tx: Tx) -> str:
         tables = tx.tables
@@ -149,18 +154,17 @@ class RenewSessions(Struct, ServerCommand, frozen=True):
 
 
 class TakeAllLocks(Struct, ServerCommand, frozen=True):
-    """Take every lock and slot from its holder, because a recovery may have lost its release. The sessions stay."""
+    """End every session, because a recovery may have lost its acquisition or its release of a lock.
+
+    Taking only the locks would not stop a holder that watches its session.
+    """
 
     kind: ClassVar[str] = "lock.take-all"
     since: ClassVar[int] = 12
 
     def apply(self, tx: Tx) -> None:
-        tables = tx.tables
-        for session_id in paced(sorted(tables.locks_of)):
-            holder = session_of(tables, session_id)
-            for key in paced(sorted(tables.locks_of[session_id])):
-                if not only_contends(tables, key, session_id):
-                    kv.take_lock(tx, key, holder, RECOVERED._replace(lock_delay_ms=holder.lock_delay_ms))
+        for session_id in paced(sorted(tx.tables.sessions.rows)):
+            end_session(tx, session_id, RECOVERED)
 
 
 class SessionInfo(Struct, PublicQuery, frozen=True):

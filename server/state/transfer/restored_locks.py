@@ -10,6 +10,7 @@ from rostra.server.state.engine.rows import SessionRow
 from rostra.server.state.engine.transaction import Tables, Tx
 from rostra.server.state.key_value.kv import take_lock, write_row
 from rostra.server.state.key_value.lock import (
+    ALL_KEYS,
     RESTORED,
     HoldRow,
     close_lock,
@@ -18,6 +19,7 @@ from rostra.server.state.key_value.lock import (
     session_of,
 )
 from rostra.server.state.key_value.semaphore import semaphore_of
+from rostra.server.state.key_value.session import end_session
 from rostra.wire.conventions.lock_timing import LOCK_DELAY_DEFAULT_MS
 
 
@@ -25,6 +27,7 @@ def take_displaced_locks(tx: Tx, current: Tables) -> None:
     """Close the locks and slots that the restored tables of `tx` take from a `current` holder.
 
     The snapshot's holder of a closed lock loses it too. Its client may be a contender by now, and would start at once.
+    Each session that loses a lock ends, because a holder may watch only its session.
     """
     restored = tx.tables
     if restored.level < replay_rules.RESTORE_SPARES_CLOSED_LOCKS:
@@ -39,9 +42,28 @@ def take_displaced_locks(tx: Tx, current: Tables) -> None:
         if not may_gain_holder(restored, semaphore or key) or _has_short_delay(current, key, tx.at_ms)
     ]
     for key, holder in paced(refused):
-        take_lock(tx, key, holder, RESTORED)
+        _refuse(tx, key, holder)
     for key, holder, _ in paced(displaced):
         _lose_displaced(tx, key, holder, current.holds.get(key))
+    losers = {holder.id for _, holder in refused} | {holder.id for _, holder, _ in displaced}
+    for session_id in paced(sorted(losers | _earlier_losers(restored, current))):
+        end_session(tx, session_id, RESTORED)
+
+
+def _refuse(tx: Tx, key: str, holder: SessionRow) -> None:
+    """Take a lock from the snapshot's holder. Its closed row still names the session whose program may be running."""
+    closed = tx.tables.closed_locks
+    earlier = closed.get(key)
+    take_lock(tx, key, holder, RESTORED)
+    if earlier is not None:
+        tx.put(closed, key, closed.rows[key]._replace(session=earlier.session))
+
+
+def _earlier_losers(restored: Tables, current: Tables) -> set[str]:
+    """Return the ended sessions that the restore would bring back before their holders must have noticed the end."""
+    closed = current.closed_locks.rows
+    named = restored.sessions.rows if ALL_KEYS in closed else [row.session for row in paced(closed.values())]
+    return {session_id for session_id in paced(named) if session_id not in current.sessions.rows}
 
 
 def displaced_holders(current: Tables, restored: Tables) -> Iterator[tuple[str, SessionRow]]:

@@ -162,17 +162,74 @@ def test_restore_gives_an_open_lock_and_slot_back(log: Log) -> None:
     assert slot_holders(log) == {"a"}
 
 
-def test_recovery_keeps_sessions_values_and_waiting_contenders(log: Log) -> None:
+def test_restore_ends_only_the_sessions_that_lose_a_lock(log: Log) -> None:
+    log.do(SetKey("unchanged", b"", acquire="c"))
+    snapshot = dump(log.store)
+    log.do(SetKey(LOCK, b"", acquire="d"))
+    take_slot(log, "a")
+    replace(log, snapshot)
+    assert log.store.tables.sessions.rows.keys() == {"b", "c"}
+    assert holder_of(log, "unchanged") == "c"
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_session_of_a_lost_lock_does_not_exist_until_its_holder_has_stopped(log: Log, seed: int) -> None:
+    """A holder that watches only its session may miss a short absence of it."""
+    rng = random.Random(seed)
+    snapshots = [dump(log.store)]
+    stopping: set[str] = set()
+    running = ""
+    for step in range(150):
+        session = rng.choice(sorted(log.store.tables.sessions.rows) or ["none"])
+        match rng.choice(("create", "lock", "lock", "destroy", "save", "restore", "restore", "recover", "wait")):
+            case "create":
+                log.do(CreateSession(f"s{step}", "n1", node_checks=()))
+            case "lock":
+                log.apply(SetKey(LOCK, b"", release=running or "none"))
+                log.apply(SetKey(LOCK, b"", acquire=session))
+                running = ""
+            case "destroy":
+                log.do(DestroySession(running or session))
+            case "save":
+                snapshots.append(dump(log.store))
+            case "restore":
+                replace(log, rng.choice(snapshots[-4:]))
+            case "recover" if rng.random() < 0.2:
+                recover(log, rng.randrange(3))
+            case "wait":
+                open_all(log)
+                stopping.clear()
+        stopping |= {running} - {holder_of(log, LOCK)}
+        running = holder_of(log, LOCK)
+        assert stopping.isdisjoint(log.store.tables.sessions.rows)
+
+
+def test_repeated_restores_do_not_bring_back_the_session_of_a_closed_lock(log: Log) -> None:
+    log.do(SetKey(LOCK, b"", acquire="c"))
+    snapshot = dump(log.store)
+    log.do(SetKey(LOCK, b"", release="c"))
+    log.do(SetKey(LOCK, b"", acquire="d"))
+    log.do(DestroySession("d"))
+    for _ in range(3):
+        replace(log, snapshot)
+        assert log.store.tables.sessions.rows.keys() == {"a", "b"}
+
+
+def test_recovery_ends_all_sessions_and_keeps_values(log: Log) -> None:
     log.do(SetKey(LOCK, b"kept", acquire="c"))
     take_slot(log, "a")
-    recover(log)
+    log.do(SetKey("lost", b"", acquire="d"))
+    recover(log, lost_entries=1)
+    assert not log.store.tables.sessions.rows
     assert log.store.tables.kv.rows[LOCK].value == b"kept"
+    log.do(CreateSession("c", "n1", node_checks=()))
+    contend(log, "e")
     assert log.do(SetKey(LOCK, b"", acquire="c")) is False
-    assert not take_slot(log, "b")
+    assert not take_slot(log, "e")
     open_all(log)
     assert log.do(SetKey(LOCK, b"", acquire="c")) is True
-    assert take_slot(log, "b")
-    assert slot_holders(log) == {"b"}
+    assert take_slot(log, "e")
+    assert slot_holders(log) == {"e"}
 
 
 def test_lost_slot_stays_closed_although_its_semaphore_is_deleted(log: Log) -> None:
