@@ -244,8 +244,7 @@ class Contender:
 
     def _run_program(self, session: str) -> None:
         style = self._style
-        watches_key = self._lock.limit > 1 or style.route in ("key", "prefix")
-        program = Program(self._client, session, self._created_at, watches_key, has_retries=style.retries > 0)
+        program = Program(self._client, session, self._created_at)
         self._world.count("lock client", f"{style.route if self._lock.limit == 1 else 'semaphore'} watch")
         self._lock.start(program, str(style))
         if loss := self._monitor(program, kernel.now + self._rng.choice(self._lock.durations_s)):
@@ -282,7 +281,7 @@ class Contender:
         """Send one request of a holder's watch. Return the response, and whether it shows the hold."""
         style = self._style
         query = f"index={index}" + "&consistent" * style.is_consistent + f"&wait={style.wait}" * bool(style.wait)
-        if program.watches_key:
+        if self._lock.limit > 1 or style.route in ("key", "prefix"):
             reading = self._read(query, timeout_s, of_prefix=style.route == "prefix")
             return reading.response, program.session in reading.holders
         subject = f"info/{program.session}" if style.route == "session" else f"node/{self._node.name}"

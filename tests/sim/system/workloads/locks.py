@@ -12,7 +12,7 @@ from tests.sim.system.client import Client
 from tests.sim.system.hosts import Host
 from tests.sim.system.kernel.scheduler import kernel
 from tests.sim.system.world import Hold, World
-from tests.torture.promises import CURRENT_S, Promise
+from tests.torture.promises import Promise
 
 #: For how long after its cause an event can still cost a holder its lock, with default settings.
 AFTERMATH_S = 45.0
@@ -25,14 +25,9 @@ class Program:
     client: Client
     session: str
     session_created_at: float
-    #: False if its client watches only the session.
-    watches_key: bool
-    has_retries: bool
     began: float = field(default_factory=lambda: kernel.now)
     #: Why the servers say that its session has lost the lock, once a later holder has asked.
     reason: str | None = None
-    #: Whether its session has been seen to exist after a later holder had started.
-    has_lost_only_key: bool = False
 
     def __post_init__(self) -> None:
         self.host: Host = self.client.host
@@ -81,8 +76,6 @@ class Lock:
         world.count("progress", "lost locks")
         world.note(f"{program.host} has lost {self.prefix}: {loss}")
         since = max(program.session_created_at, kernel.now - AFTERMATH_S)
-        if not program.has_retries:  # its loss is one failed read, and is judged like any other
-            since = min(since, kernel.now - CURRENT_S)
         hosts = [program.host, *(world.servers(self.site) if program.host.site != self.site else ())]
         if program.session not in self.unrenewed and all(world.is_spared(host, since) for host in hosts):
             names = (self.key_of(program.session), program.session)
@@ -113,14 +106,9 @@ class Lock:
         if program.reason is None:
             program.reason = self._recorded_reason(program, successor)
         was_key_touched = world.touched_at.get(self.key_of(program.session), -math.inf) > program.began - AFTERMATH_S
-        was_restored = world.restored_at > program.began
         is_given_up = "released" in program.reason or "deleted" in program.reason
         if was_key_touched and (is_given_up or not program.reason):
             return "another client released or deleted the lock"
-        if not program.watches_key and (was_key_touched or was_restored):
-            program.has_lost_only_key = program.has_lost_only_key or self._has_session(program)
-            if program.has_lost_only_key or "recovered or rebuilt" in program.reason:
-                return "the holder watches only its session, which has outlasted its hold"
         if program.host.site != self.site and "serfHealth" in program.reason:
             return "the session's node is not the holder's"
         return ""
@@ -132,10 +120,3 @@ class Lock:
                 last = response.json["LastHold"]
                 return last["Reason"] if last and last["Session"] == program.session else ""
         return ""
-
-    def _has_session(self, program: Program) -> bool:
-        for host in self._world.servers(self.site):
-            response = Client(host).get(f"/v1/session/info/{program.session}?stale", timeout_s=2)
-            if response.status == 200 and response.json:
-                return True
-        return False

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from rostra.server.state.key_value.session import DestroySession
@@ -57,3 +59,15 @@ async def test_never_locked_key_has_no_holder_or_history(api, session):
     assert told["Holder"] is None
     assert told["LastHold"] is None
     assert told["LockIndex"] == 0
+
+
+@pytest.mark.parametrize("is_transaction", [False, True])
+async def test_only_a_successful_acquisition_refreshes_the_lease(api, session, is_transaction):
+    api.agent.known_locks.refresh_lease = refresh = AsyncMock()
+    other = (await api.put("/v1/session/create", {})).json["ID"]
+    for one in (session, other):
+        if is_transaction:
+            await api.put("/v1/txn", [{"KV": {"Verb": "lock", "Key": "lk", "Session": one}}])
+        else:
+            await api.put(f"/v1/kv/lk?acquire={one}")
+        refresh.assert_awaited_once_with("")

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from rostra.cli.jobs.mutex import LOCK_FLAGS, SEMAPHORE_FLAGS
-from rostra.server.state.key_value.kv import ListKeys, SetKey
+from rostra.server.state.key_value.kv import DeleteKey, ListKeys, SetKey
 from rostra.server.state.key_value.lock import CloseAllLocks, OpenLocks
-from rostra.server.state.key_value.session import DestroySession, Sessions
+from rostra.server.state.key_value.session import CreateSession, DestroySession, Sessions
 from rostra.server.state.membership.cluster import RaiseLevel
 from rostra.wire.feature_level import LEVEL
 from tests.support.api.server import Api, make_api
@@ -228,6 +228,23 @@ async def test_why_shows_a_closed_lock_without_a_history(locks: Locks) -> None:
     status, told, _ = await locks.run("why", "x")
     assert status == 0
     assert told.count("for another 18s") == 1
+
+
+@pytest.mark.parametrize("holders", ["listed", "removed", "deleted"])
+async def test_why_shows_a_closed_slot_once(locks: Locks, holders: str) -> None:
+    apply = locks.api.servers.apply
+    apply(CreateSession("lost", "s1", behavior="delete", node_checks=()))
+    apply(SetKey("x/lost", b"", SEMAPHORE_FLAGS, acquire="lost"))
+    apply(SetKey("x/.lock", b'{"Limit": 2, "Holders": {"lost": true}}', SEMAPHORE_FLAGS))
+    apply(DestroySession("lost"))
+    if holders == "removed":
+        apply(SetKey("x/.lock", b'{"Limit": 2, "Holders": {}}', SEMAPHORE_FLAGS))
+    elif holders == "deleted":
+        apply(DeleteKey("x/.lock"))
+    status, told, _ = await locks.run("why", "x")
+    assert status == 0
+    assert "x/lost" in told
+    assert told.count("for another 25s") == 1
 
 
 async def test_verbose_contender_is_told_once_that_the_lock_is_closed(locks: Locks) -> None:
