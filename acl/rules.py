@@ -70,8 +70,6 @@ class Remark(NamedTuple):
 class Rules(NamedTuple):
     grants: tuple[Grant, ...]
     remarks: tuple[Remark, ...]
-    #: Whether a keyword or level is not in lower case, or a level is empty. Feature level 3 does not read those.
-    has_loose_spelling: bool = False
 
 
 class BadRule(ValueError):
@@ -97,14 +95,13 @@ def read_rules(rules: Block, *, is_stored: bool = False) -> Rules:
     """
     reader = _Reader(is_stored)
     reader.read(rules)
-    return Rules(tuple(reader.grants), tuple(reader.remarks), reader.has_loose_spelling)
+    return Rules(tuple(reader.grants), tuple(reader.remarks))
 
 
 class _Reader:
     def __init__(self, is_stored: bool) -> None:
         self.grants: list[Grant] = []
         self.remarks: list[Remark] = []
-        self.has_loose_spelling = False
         self._is_stored = is_stored
         self._levels: dict[tuple[str, str], str] = {}  # (keyword, name) -> the strongest level so far
         self._odd_names: list[Remark] = []
@@ -129,8 +126,6 @@ class _Reader:
                 meant = Grant(resource, "", False, written.lower())
                 text = f'{resource} = "{written}" grants nothing, as in Consul: write {meant.rule}'
                 self._remark(entries[-1], text, (meant,))
-            else:
-                self.has_loose_spelling = True
         self.remarks += self._odd_names_without_prefix_rule()
 
     def _odd_names_without_prefix_rule(self) -> Iterator[Remark]:
@@ -250,7 +245,6 @@ class _Reader:
         level = next((one for one in levels if one.lower() == "deny"), levels[-1])
         if len({one.lower() for one in levels}) > 1:
             self._remark(valid[-1], f'the {what}{of} is set more than once: "{level}" applies')
-        self.has_loose_spelling |= level != level.lower()
         return level
 
     def _keyword(self, written: str, known: Sequence[str]) -> str:
@@ -258,7 +252,6 @@ class _Reader:
         keyword = written.lower().replace("\N{LATIN SMALL LETTER LONG S}", "s")  # as Go folds case
         if keyword not in known:
             return ""
-        self.has_loose_spelling |= keyword != written
         return keyword
 
     def _blocks(self, entry: _Entry, error: str) -> Iterator[Block]:

@@ -52,8 +52,6 @@ KINDS: dict[str, Kind] = {
 INTENTIONS = intentions.INTENTIONS.name
 GLOBAL: EntryKey = ("proxy-defaults", "global")
 MESH_KEY = ("mesh", "mesh")
-_ZEROS_OF_LEVEL_8 = ("Consecutive5xx", "ConsecutiveGatewayFailure", "EnforcingConsecutiveGatewayFailure")
-_WITH_HEALTH_CHECKS = ("UpstreamConfig", "Defaults", "Listeners", "Rules", "Services")
 
 
 class Decoded(NamedTuple):
@@ -122,35 +120,9 @@ def size_problems(values: int, chars: int) -> list[str]:
     return [] if fits else [f"the entry is too large: it may have {VALUES_MAX} values and {CHARS_MAX} characters"]
 
 
-def field_of_level_8(entry: Json) -> str:
-    """Name a field of the entry that servers below feature level 8 cannot store, or return ""."""
-    if routing.CLOSE_STALE in entry:
-        return routing.CLOSE_STALE
-    values: list[object] = [entry.get(name) for name in _WITH_HEALTH_CHECKS]
-    for value in values:
-        if type(value) is dict:
-            if zero := next((name for name in _ZEROS_OF_LEVEL_8 if value.get(name) == 0), ""):
-                return f"{zero} = 0"
-            values += value.values()
-        elif type(value) is tuple:
-            values += value
-    return ""
-
-
 def field_of_level_12(entry: Json) -> str:
     """Name a field of the entry that servers below feature level 12 cannot store, or return ""."""
     return ROUTE_DEFAULTS if ROUTE_DEFAULTS in entry else gateways.filter_of_level_12(entry)
-
-
-def without_zeros_of_level_8(entry: Json) -> Json:
-    """Return an entry as releases below feature level 8 decode it: they take these zeros for unset fields."""
-    return entry | {name: _without_zeros(entry[name]) for name in _WITH_HEALTH_CHECKS if name in entry}
-
-
-def _without_zeros(value: object) -> object:
-    if type(value) is dict:
-        return {key: _without_zeros(one) for key, one in value.items() if key not in _ZEROS_OF_LEVEL_8 or one != 0}
-    return tuple(map(_without_zeros, value)) if type(value) is tuple else value
 
 
 def show(entry: Json) -> Json:

@@ -54,7 +54,6 @@ _CHECKED_BY_HANDLER: dict[str, str] = {
     sessions.TXN_READ: f"{_OF_CATALOG} key:read",
     sessions.TXN_DENIED: "key:write mesh:write node:write service:write",
     status.UI_CERTIFICATE: "node:read",
-    status.UI_CHANGES: f"{_OF_CATALOG} intention:read mesh:read mesh:write",
     status.UI_SERVICES: _OF_CATALOG,
     timeline.TIMELINE_READ: f"{_OF_CATALOG} acl:read operator:read",
 }

@@ -23,7 +23,6 @@ from rostra.mesh.fields import (
     Subfield,
     Table,
     Text,
-    folded,
 )
 from rostra.mesh.kinds import parts
 from rostra.mesh.kinds.parts import NAME, SWITCH, TEXT, exactly_one, needed
@@ -257,26 +256,6 @@ def extensions_in(entries: Iterable[Json]) -> tuple[Extension, ...]:
 def is_authorization(stored: Json) -> bool:
     """Return whether an item of `EnvoyExtensions` is meant to authorize calls, even if its name is misspelt."""
     return "auth" in stored["Name"].lower() or _if_valid(stored | {"Name": EXT_AUTHZ}) is not None
-
-
-def has_newer_arguments(stored: Json) -> bool:
-    """Return whether a valid item of `EnvoyExtensions` is invalid for agents before 0.4.0, which then skip it."""
-    extension = _if_valid(stored)
-    if extension is None or extension.name != EXT_AUTHZ:
-        return False
-    config = extension.arguments["Config"]
-    service = config.get("GrpcService") or config["HttpService"]
-    uri = service["Target"].get("URI", "")
-    # Decoding drops a key whose value is false or empty.
-    keys = {
-        folded(key) for name, block in stored["Arguments"].items() if folded(name) == "config" for key in _keys(block)
-    }
-    has_newer_key = bool(keys & {"allowedheaders", "disallowedheaders", "failuremodeallow"})
-    return has_newer_key or "Timeout" in service or "/" in uri or uri.startswith(":")
-
-
-def _keys(block: Json | Iterable[Json]) -> list[str]:
-    return list(block) if isinstance(block, dict) else [key for part in block for key in part]
 
 
 def _if_valid(stored: Json) -> Extension | None:

@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from functools import partial
 
-from rostra.mesh.entries import INTENTIONS
 from rostra.runtime.concurrency.slices import each_in_slices, in_slices
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import by_node_key, checked_by_handler, handle, handle_stream, method_table
 from rostra.server.state.history.timeline import FLAP_DAMPING, OUTPUT_CHARS_MAX, Entry, affected_services
-from rostra.server.state.history.versions import SECRET_ENTRY
 from rostra.server.timeline.archive import Archive, row_of
 from rostra.server.timeline.recorder import Recorder
 from rostra.server.timeline.search import newest_entries, with_token
 from rostra.wire.bounds import check_arguments
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied
-from rostra.wire.methods import Done, NoArguments, RowFields
-from rostra.wire.methods.status import UI_CHANGES
+from rostra.wire.methods import Done
 from rostra.wire.methods.timeline import (
     ENTRIES_MAX,
     HELD_CHANGES_MAX,
@@ -39,9 +35,6 @@ READERS_MAX = 4
 #: An agent's clock is taken to be right if it differs by less than this from the server's.
 CLOCK_TOLERANCE_MS = 1000
 _SENT_AT_ONCE = 100
-_RECENT_MS = 3_600_000
-_RECENT_MAX = 200
-_RECENT_KINDS = ("node", "instance", "check", "config", "intention", SECRET_ENTRY)
 _NAME_CHARS_MAX = 256
 _STATUSES = ("passing", "warning", "critical")
 
@@ -53,7 +46,6 @@ class TimelineMethods:
         self._readers = asyncio.Semaphore(READERS_MAX)
         self.table = method_table(
             handle_stream(TIMELINE_READ, self.read, checked_by_handler),
-            handle(UI_CHANGES, self.recent, checked_by_handler),
             handle(TIMELINE_REPORT, self.report, by_node_key),
             handle(TIMELINE_COPY, self.copy, by_node_key),
         )
@@ -75,35 +67,6 @@ class TimelineMethods:
         async for some in in_slices(entries, _SENT_AT_ONCE):
             await stream.send_bytes(pack(some))
         return ()
-
-    async def recent(self, peer: Peer, args: NoArguments, caller: Caller | None) -> Sequence[RowFields]:
-        """Return the last hour of the timeline, newest first, as the web UI of earlier releases reads it."""
-        since_ms = self._node.wall_ms() - _RECENT_MS
-        query = TimelineQuery(
-            since_ms=since_ms, until_ms=1 << 60, kinds=_RECENT_KINDS, service="", node="", limit=_RECENT_MAX, mode=""
-        )
-        async with self._readers:
-            await self._recorder.catch_up()
-            found = await newest_entries(self._node, self._recorder, query, self._node.can(caller))
-        return [row async for entry in each_in_slices(found[::-1][:_RECENT_MAX]) if (row := self._recent_row(entry))]
-
-    def _recent_row(self, entry: Entry) -> RowFields | None:
-        what, kind, name, service = entry.action, entry.kind, entry.name, entry.service
-        if not entry.state_index or (kind == "instance" and entry.held_by):
-            return None
-        if kind == "check":
-            if not entry.status or entry.previous_status in ("", entry.status):
-                return None
-            what = entry.status
-            check = self._node.tables.checks.get((entry.node, name))
-            if check and check.name and check.service_name == service:
-                name = check.name
-        elif kind == "intention" and " => " in name:
-            kind = INTENTIONS
-            service = name.partition(" => ")[2]
-        elif kind in ("config", "intention"):
-            kind, _, name = name.partition("/")
-        return entry.at_ms, *(text[:_NAME_CHARS_MAX] for text in (what, kind, name, entry.node, service))
 
     async def report(self, peer: Peer, report: HeldReport, caller: Caller | None) -> Done:
         """Store held changes. An agent can report only on checks that the catalog has for its own node."""

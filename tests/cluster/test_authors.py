@@ -69,8 +69,6 @@ async def test_change_keeps_its_author_and_values_after_a_logout(tmp_path: Path)
         assert login["Kind"] == "acl.set-token"
         assert login["Subject"] == write["Subject"] == ANN
         assert write["Actor"] == f"{token['AccessorID']} at {versions['Versions'][0]['Actor']['Node']}"
-        recent = [list(one.values())[1:] for one in await manage(api, "GET", "internal/page/changes")]
-        assert ["changed", "service-intentions", "* => api", "", "api"] in recent
 
         await manage(api, "PUT", "acl/policy", {"Name": "p", "Rules": 'acl = "read" service "api" { policy = "read" }'})
         narrow = await manage(api, "PUT", "acl/token", {"Policies": [{"Name": "p"}]})

@@ -25,7 +25,7 @@ from tests.support.waiting import eventually
 PUBLIC = {Roots.kind, Trust.kind, "acl.index", "migration.phase"}
 OPEN_METHODS = {"ping", "status.leader", "status.peers", "replication.behind", SITE_DEFAULTS}
 #: Everybody may ask, and the answer has only what the caller may see.
-FILTERED_METHODS = {"connections.gather", "flows.gather", "glance.changes", "glance.services", "txn.read", "txn.denied"}
+FILTERED_METHODS = {"connections.gather", "flows.gather", "glance.services", "txn.read", "txn.denied"}
 FILTERED_METHODS |= {"refusals.list", "override.offered", "replication.status", "timeline.read"}
 FILTERED_METHODS |= {"migration.status", "host-denies.list", "refused-traffic.list"}
 #: Authorized for each object; see `test_undo.py`.
@@ -127,7 +127,6 @@ async def test_caller_without_permissions_is_denied_on_every_verb(tmp_path: Path
                 continue
             with pytest.raises(Denied, match="Permission denied: "):
                 await session.write(command, caller=Caller("t"))
-        assert not await session.call("glance.changes", {}, caller=Caller("t"))
         assert not [piece async for piece in session.download("glance.services", {}, caller=Caller("t"))]
         tree = {"parts": ARGUMENTS["parts"], "mode": "default"}
         read = await session.call("txn.read", tree, caller=Caller("t"))

@@ -22,7 +22,7 @@ WIRE_NAMES = """
     acl.secrets acl.token acl.who-can audit.read autopilot.health ca.bundles ca.configure ca.import ca.request
     ca.rotate ca.status cluster-ca.rotate cluster-ca.status cluster-ca.trust-secret connect.sign connect.sign-agent
     connections.answer connections.gather connections.orders coordinate.update feature.list flows.answer
-    flows.gather flows.questions glance.certificate glance.changes glance.disks glance.services heard
+    flows.gather flows.questions glance.certificate glance.disks glance.services heard
     join-token.create join.attempts join.found kv.changes
     lock.why log.configure member.force-leave member.leave member.other-instances member.restart
     member.revoke-previous member.usage raft.checksums

@@ -530,7 +530,7 @@ async def test_malformed_requests_get_errors_and_server_survives(tmp_path: Path)
         ]
         harmless = {"ping", "status.leader", "status.peers", "servers", "server.metrics", "node.certificate"}
         harmless |= {"cluster-ca.status", "cluster-ca.rotate", "ca.status", "ca.request"}
-        harmless |= {"glance.changes", "glance.disks", "glance.services"}  # they need no arguments
+        harmless |= {"glance.disks", "glance.services"}  # they need no arguments
         harmless |= {"recovery-key.status", "migration.status", "server.conditions", "refused-traffic.list"}
         harmless |= {"status.defaults", "link.site-state", "override.offered", "primary.position"}
         harmless |= {"replication.status", "replication.behind", "peering.streams", "status.time"}

@@ -15,7 +15,7 @@ class RestoreRequest(TypedDict):
     level: int
     cluster_id: str
     keep: Sequence[str]
-    force: NotRequired[bool]
+    force: bool
     check_revocations: NotRequired[bool]  # if true, undoing a revocation needs `force`
 
 
@@ -25,9 +25,8 @@ class Restored(TypedDict):
     revoked: NotRequired[Sequence[str]]  # the objects because of which `check_revocations` has refused the restore
 
 
-#: Replace the state with an uploaded dump. The reply is only the index of the new state if the request lacks the key
-#: `force`, or if the server is below feature level 6.
-SNAPSHOT_RESTORE = StreamMethod[RestoreRequest, int | Restored]("snapshot.restore")
+#: Replace the state with an uploaded dump.
+SNAPSHOT_RESTORE = StreamMethod[RestoreRequest, Restored]("snapshot.restore")
 #: A service instance, or with `service_id` "" an agent, that would lose its token or the permission to register.
 #: Unless `is_certain`, the servers do not know whether it uses that token.
 TokenLoss = TypedDict("TokenLoss", {"node": str, "service_id": str, "accessor": str, "is_certain": bool})
@@ -38,8 +37,8 @@ class RestorePreview(TypedDict):
     needs_force: bool
     kept: str  # the primary whose data a restore at this secondary leaves as it is, or ""
     revoked: NotRequired[Sequence[str]]  # the deleted or changed tokens, roles and policies that would come back
-    token_losses: NotRequired[Sequence[TokenLoss]]  # the first ones
-    token_loss_count: NotRequired[int]
+    token_losses: Sequence[TokenLoss]  # the first ones
+    token_loss_count: int
 
 
 SNAPSHOT_PREVIEW = StreamMethod[RestoreRequest, RestorePreview]("snapshot.preview")
@@ -60,5 +59,5 @@ AuditQuery = TypedDict(
 )
 #: Stream the JSON lines that `server/audit/read.py` prints.
 AUDIT_READ = StreamMethod[AuditQuery, Done]("audit.read")
-#: The same for a query with a time range, which a server below feature level 6 would ignore.
+#: The same. Agents of 0.7.0 call it for a query with a time range.
 AUDIT_READ_RANGE = StreamMethod[AuditQuery, Done]("audit.read-range")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NotRequired, TypedDict
+from typing import Literal, TypedDict
 
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod
 from rostra.wire.own_server import OwnServer
@@ -67,7 +67,7 @@ LINK_TOKEN_CREATE = Method[LinkTokenRequest, NewLinkToken]("link.token")
 LINK_ESTABLISH = Method[GivenLinkToken, LinkAttempt]("link.establish")
 LINK_JOIN = Method[WanAddress, LinkAttempt]("link.join")
 LINK_ACCEPT = Method[LinkName, Done]("link.accept")
-LINK_REMOVE = Method[LinkRemoval, RemovalEffects | Done]("link.remove")  # `Done` before feature level 6
+LINK_REMOVE = Method[LinkRemoval, RemovalEffects]("link.remove")
 _CONFIGURED = OwnServer("Permission denied: only the agent of this server links by its configuration")
 #: For `link_token` and `retry_join_wan`. Only the agent on the server's host may call these, and it needs no ACL token.
 LINK_ESTABLISH_CONFIGURED = Method[GivenLinkToken, LinkAttempt]("link.establish-configured", _CONFIGURED)
@@ -100,13 +100,11 @@ class SiteState(TypedDict):
     blocked_tokens: int
     local_denies: int
     #: By linked site, and "" for this one: its healthy mesh gateways, and all of them.
-    gateways: NotRequired[dict[str, tuple[int, int]]]
+    gateways: dict[str, tuple[int, int]]
     #: By linked site: the services that it exports only in part or not at all, because of the quota.
-    withheld: NotRequired[dict[str, int]]
-    #: The nodes with instances in the mesh whose agents are too old for calls from other sites.
-    outdated_nodes: NotRequired[list[str]]
+    withheld: dict[str, int]
     #: The introduced links to other secondaries that have never been connected.
-    optional_links: NotRequired[list[str]]
+    optional_links: list[str]
 
 
 #: For the link tests of `rostra doctor`.

@@ -1,7 +1,7 @@
 """RPC methods that collect data from agents: open connections, flows, canary stats and refused registrations."""
 
 from collections.abc import Sequence
-from typing import NotRequired, Required, TypedDict
+from typing import Required, TypedDict
 
 from rostra.wire.methods import Done, Method, NoArguments, ReadMethod, RowFields, StreamMethod
 from rostra.wire.methods.members import CallingNode
@@ -27,7 +27,7 @@ FlowBlocks = TypedDict("FlowBlocks", {"blocks": Sequence[bytes], "is_partial": b
 class HostFlows(FlowBlocks):
     id: int
     now_ms: int
-    knows_until: NotRequired[bool]  # earlier releases count up to the present, whatever the query says
+    knows_until: bool  # always true: without it, 0.7.0 refuses the response to a query with `until_s`
 
 
 class GatheredFlows(FlowBlocks, total=False):
@@ -64,7 +64,6 @@ CANARY_STATS = ReadMethod[ServiceName, Sequence[tuple[str, str, str, tuple[int, 
 #: Report (service ID, service name, reason) of the calling node's refused registrations.
 REFUSALS_REPORT = Method[NodeReport, None]("refusals.report")
 #: List (node, service ID, service name, reason, state) of the refusals that the caller may read. "" is any service.
-#: An older server omits the state.
 REFUSALS_LIST = ReadMethod[ServiceName, Sequence[tuple[str, ...]]]("refusals.list")
 
 

@@ -68,8 +68,6 @@ SummaryRequest = TypedDict("SummaryRequest", {"totals": NotRequired[bool], "deta
 #: With `details`, instances in maintenance mode do not affect the health. Their number is appended to each row and to
 #: the sums, and a row also gets the service's external sources.
 UI_SERVICES = StreamMethod[SummaryRequest, Done]("glance.services")
-#: List the last hour's changes that the caller may read, newest first.
-UI_CHANGES = ReadMethod[NoArguments, Sequence[RowFields]]("glance.changes")
 DisksRequest = TypedDict("DisksRequest", {"own": NotRequired[bool]})
 #: Return (total, free) bytes by server ID: of all servers that respond or, if `own`, of the called one.
 UI_DISKS = ReadMethod[DisksRequest, dict[str, tuple[int, int]]]("glance.disks")

@@ -433,7 +433,7 @@ class Linking:
         await self._node.own_write(AcceptLink(text_in(args, "name", DATACENTER_CHARS_MAX)))
         return ()
 
-    async def remove(self, peer: Peer, args: LinkRemoval, caller: Caller | None) -> RemovalEffects | Done:
+    async def remove(self, peer: Peer, args: LinkRemoval, caller: Caller | None) -> RemovalEffects:
         name = text_in(args, "name", DATACENTER_CHARS_MAX)
         await self.ready()
         effects = self.withdrawals.effects_of_removing(name)

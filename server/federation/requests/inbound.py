@@ -151,7 +151,6 @@ METHODS: dict[str, bool] = {
     status.STATUS_PEERS: True,
     status.SITE_DEFAULTS: True,
     status.UI_SERVICES: True,
-    status.UI_CHANGES: True,
     timeline.TIMELINE_READ: True,
     history.HISTORY_UNDO: False,
     history.HISTORY_PREVIEW_UNDO: True,

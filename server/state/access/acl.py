@@ -151,7 +151,6 @@ class BeginAcls(Struct, ServerCommand, frozen=True):
     """Initialize ACLs with the hash key, the built-in policies and the anonymous token. The leader proposes it once."""
 
     kind: ClassVar[str] = "acl.begin"
-    since: ClassVar[int] = 3
     key: str
 
     def apply(self, tx: Tx) -> bool:
@@ -194,12 +193,11 @@ class BootstrapAcls(Struct, frozen=True):
     """
 
     kind: ClassVar[str] = "acl.bootstrap"
-    since: ClassVar[int] = 3
     accessor: str
     secret: str
     hash: str = ""
     reset: int = 0
-    sealed: Annotated[str, Since(4)] = ""
+    sealed: str = ""
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return True
@@ -242,15 +240,14 @@ class SetPolicy(Struct, AclCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "acl.set-policy"
-    since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"policy": PolicyRow}
     id: str
     policy: dict[str, object]
     exists: bool = False
     cas: int | None = None
-    needs_new_parser: Annotated[bool, Since(4)] = False
+    needs_new_parser: bool = False
     #: The ID is that of a deleted policy, so tokens and roles may still refer to it.
-    is_restored: Annotated[bool, Since(6)] = False
+    is_restored: bool = False
 
     def before_log(self, leader: Leader) -> SetPolicy:
         check_rules_size(str(self.policy.get("rules", "")))
@@ -280,7 +277,6 @@ class DeletePolicy(Struct, AclCommand, frozen=True):
     """Delete a policy. Tokens and roles that link to the policy remain, but lose its permissions."""
 
     kind: ClassVar[str] = "acl.delete-policy"
-    since: ClassVar[int] = 3
     id: str
     cas: int | None = None
 
@@ -300,7 +296,6 @@ class SetRole(Struct, AclCommand, frozen=True):
     """Create or replace a role. The fields correspond to those of SetPolicy."""
 
     kind: ClassVar[str] = "acl.set-role"
-    since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"role": RoleRow}
     id: str
     role: dict[str, object]
@@ -330,7 +325,6 @@ class DeleteRole(Struct, AclCommand, frozen=True):
     """Delete a role. Tokens that link to the role remain, but lose its permissions."""
 
     kind: ClassVar[str] = "acl.delete-role"
-    since: ClassVar[int] = 3
     id: str
     cas: int | None = None
 
@@ -353,7 +347,6 @@ class SetToken(Struct, AclCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "acl.set-token"
-    since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"token": TokenRow}
     accessor: str
     token: Mapping[str, object]
@@ -361,7 +354,7 @@ class SetToken(Struct, AclCommand, frozen=True):
     secret: str = ""
     ttl_ms: int = 0
     cas: int | None = None
-    sealed: Annotated[str, Since(4)] = ""
+    sealed: str = ""
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return can.acl_write() and "subject" not in self.token  # only a server's login verifies a subject
@@ -425,7 +418,6 @@ class DeleteToken(Struct, AclCommand, frozen=True):
     """Delete a token, which revokes its secret."""
 
     kind: ClassVar[str] = "acl.delete-token"
-    since: ClassVar[int] = 3
     accessor: str
     cas: int | None = None
 
@@ -443,7 +435,6 @@ class DeleteTokens(Struct, ServerCommand, frozen=True):
     """Delete expired or logged-out tokens in one batch, so that the agents' caches are invalidated only once."""
 
     kind: ClassVar[str] = "acl.delete-tokens"
-    since: ClassVar[int] = 3
     accessors: tuple[str, ...]
 
     def apply(self, tx: Tx) -> None:
@@ -459,7 +450,6 @@ class AddTokenKey(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "acl.add-token-key"
-    since: ClassVar[int] = 4
     id: str
     sealed: str
 
@@ -471,7 +461,6 @@ class EraseTokenSecrets(Struct, ServerCommand, frozen=True):
     """Remove all encrypted token secrets and their keys. The tokens keep working, because their hashes remain."""
 
     kind: ClassVar[str] = "acl.erase-token-secrets"
-    since: ClassVar[int] = 4
 
     def apply(self, tx: Tx) -> None:
         for accessor in sorted(tx.tables.token_secrets.rows):

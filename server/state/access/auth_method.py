@@ -70,7 +70,6 @@ class SetMethod(Struct, AclCommand, frozen=True):
     """Create or replace an auth method. `method` has the fields of MethodRow by name, without name and indexes."""
 
     kind: ClassVar[str] = "acl.set-method"
-    since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"method": MethodRow}
     name: str
     method: dict[str, Any]
@@ -168,7 +167,6 @@ class DeleteMethod(Struct, AclCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "acl.delete-method"
-    since: ClassVar[int] = 3
     name: str
 
     def apply(self, tx: Tx) -> bool:
@@ -229,7 +227,6 @@ class SetBinding(Struct, AclCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "acl.set-binding"
-    since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"binding": BindingRow}
     id: str
     binding: dict[str, object]
@@ -278,7 +275,6 @@ class DeleteBinding(Struct, AclCommand, frozen=True):
     """Delete a binding rule. Tokens that logins created through it remain."""
 
     kind: ClassVar[str] = "acl.delete-binding"
-    since: ClassVar[int] = 3
     id: str
 
     def apply(self, tx: Tx) -> bool:

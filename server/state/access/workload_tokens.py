@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
 from msgspec import Struct
 
 from rostra.server.state.access.acl import TokenRow, delete_token, permissions_changed
 from rostra.server.state.engine.transaction import ServerCommand, Tx
-from rostra.wire.feature_level import Since
 
 DNS_IDENTITY = ("builtin/dns", "", ())
 _WORKLOAD_TEMPLATES = ("node", "service", "builtin/node", "builtin/service", "builtin/api-gateway", "builtin/dns")
@@ -32,9 +31,8 @@ class LocalizeTokens(Struct, ServerCommand, frozen=True):
     """Make global tokens local, so that replication does not delete them. Their secrets stay valid."""
 
     kind: ClassVar[str] = "acl.localize-tokens"
-    since: ClassVar[int] = 7
     accessors: tuple[tuple[str, str], ...]  # each token's AccessorID, before and afterwards
-    with_policies: Annotated[bool, Since(8)] = False  # also tokens that have policies or roles
+    with_policies: bool = False  # also tokens that have policies or roles
 
     def apply(self, tx: Tx) -> None:
         tokens = tx.tables.tokens

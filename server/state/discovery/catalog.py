@@ -13,7 +13,7 @@ from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Annotated, Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from msgspec import Struct, field
 
@@ -37,7 +37,6 @@ from rostra.server.state.engine.transaction import CatalogQuery, Tables, Tx, Vie
 from rostra.server.state.key_value.lock import Ending
 from rostra.server.state.key_value.session import end_session, end_sessions_of_check
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.feature_level import Since
 from rostra.wire.reasons import Reason
 
 SERF_HEALTH = "serfHealth"
@@ -71,8 +70,8 @@ class Register(Struct, frozen=True):
     skip_node_update: bool = False
     service: dict[str, Any] | None = None
     checks: tuple[dict[str, Any], ...] = ()
-    cas: Annotated[int | None, Since(3)] = None
-    locality: Annotated[dict[str, str], Since(4)] = field(default_factory=dict)  # of the node
+    cas: int | None = None
+    locality: dict[str, str] = field(default_factory=dict)  # of the node
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         """Return True if the caller has the permissions for this registration.
@@ -223,7 +222,7 @@ class Deregister(Struct, frozen=True):
     node: str
     service_id: str | None = None
     check_id: str | None = None
-    cas: Annotated[int | None, Since(3)] = None
+    cas: int | None = None
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         """Require node:write, or service:write on the service that is removed or whose check is removed."""

@@ -31,7 +31,6 @@ class UpdateCoordinates(Struct, ServerCommand, frozen=True):
     """Store a batch of coordinates, each with the fields of CoordinateRow. Those of unknown nodes are skipped."""
 
     kind: ClassVar[str] = "coordinate.update"
-    since: ClassVar[int] = 3
     coordinates: tuple[tuple[str, tuple[float, ...], float, float, float], ...]
 
     def apply(self, tx: Tx) -> None:

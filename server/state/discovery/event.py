@@ -35,7 +35,6 @@ class FireEvent(Struct, frozen=True):
     """Fire a user event. `id` is generated before the command enters the Raft log."""
 
     kind: ClassVar[str] = "event.fire"
-    since: ClassVar[int] = 3
     id: str
     name: str
     payload: bytes = b""

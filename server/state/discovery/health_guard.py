@@ -18,7 +18,7 @@ from sortedcontainers import SortedList, SortedSet
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.discovery.catalog import invalidate_instance
-from rostra.server.state.discovery.health_guard_decision import GUARD_SINCE, GuardRow, LossRow, settings_of
+from rostra.server.state.discovery.health_guard_decision import GuardRow, LossRow, settings_of
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import K, Pair, Resource, Table
 from rostra.server.state.engine.rows import CheckRow, ServiceRow
@@ -43,7 +43,6 @@ class SetGuard(Struct, OperatorCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "guard.set"
-    since: ClassVar[int] = GUARD_SINCE
     percent: int | None = None
     at_least: int | None = None
     window_ms: int | None = None
@@ -84,7 +83,6 @@ class ReleaseGuard(Struct, OperatorCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "guard.release"
-    since: ClassVar[int] = GUARD_SINCE
     service: str = ""
 
     def apply(self, tx: Tx) -> int:
@@ -115,7 +113,6 @@ class AgeLosses(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "guard.age"
-    since: ClassVar[int] = GUARD_SINCE
     through: int
 
     def apply(self, tx: Tx) -> None:

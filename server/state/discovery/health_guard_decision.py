@@ -28,8 +28,6 @@ from rostra.server.state.engine.rows import ANY_TAGS, GUARDED, GUARDED_TAGS, Che
 from rostra.server.state.engine.transaction import Tables, Tx
 from rostra.wire.feature_level import Since
 
-#: No loss is recorded below this feature level: a server of the first release would reach a different state.
-GUARD_SINCE = 3
 EVENT_NAME = "rostra:guard"
 #: The guard's maximum share of the stored events, so that a large outage does not evict the users' events.
 EVENTS_MAX = 16

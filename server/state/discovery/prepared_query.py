@@ -59,7 +59,6 @@ class SetQuery(Struct, frozen=True):
     """
 
     kind: ClassVar[str] = "query.set"
-    since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"query": QueryRow}
     id: str
     query: dict[str, object]
@@ -91,7 +90,6 @@ class DeleteQuery(Struct, frozen=True):
     """Remove a query, which must exist."""
 
     kind: ClassVar[str] = "query.delete"
-    since: ClassVar[int] = 3
     id: str
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:

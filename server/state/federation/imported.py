@@ -129,7 +129,6 @@ class ClaimImports(Struct, ServerCommand, frozen=True):
     """Make `stream` the only one that may write the imports from a site, so that a previous leader no longer can."""
 
     kind: ClassVar[str] = "imports.claim"
-    since: ClassVar[int] = 5
     site: str
     stream: str
 
@@ -148,7 +147,6 @@ class StoreImports(Struct, ServerCommand, frozen=True):
     """Delete and store rows of a site. Each of `rows` is a `Place` followed by the row's data and digest."""
 
     kind: ClassVar[str] = "imports.store"
-    since: ClassVar[int] = 5
     site: str
     stream: str
     rows: tuple[tuple[str, str, str, str, bytes, int], ...] = ()
@@ -175,7 +173,6 @@ class SetImportStatus(Struct, ServerCommand, frozen=True):
     """Record the state of a site's imports. A `confirmed_ms` of 0 keeps the stored time."""
 
     kind: ClassVar[str] = "imports.status"
-    since: ClassVar[int] = 5
     site: str
     is_current: bool
     confirmed_ms: int = 0
@@ -194,7 +191,6 @@ class PurgeImports(Struct, ServerCommand, frozen=True):
     """Delete some of the invisible rows that a removed link has left behind."""
 
     kind: ClassVar[str] = "imports.purge"
-    since: ClassVar[int] = 5
     site: str
 
     def apply(self, tx: Tx) -> None:
@@ -209,7 +205,6 @@ class WantImports(Struct, ServerCommand, frozen=True):
     """Add and remove services, by lower-case name, that this site wants from a federated datacenter."""
 
     kind: ClassVar[str] = "imports.want"
-    since: ClassVar[int] = 5
     site: str
     added: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()

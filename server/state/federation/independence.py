@@ -66,7 +66,6 @@ class ForgetPrimary(Struct, ServerCommand, frozen=True):
     """Forget a primary that was taken from `primary_datacenter`, unless this site has replicated from it."""
 
     kind: ClassVar[str] = "primary.forget"
-    since: ClassVar[int] = 6
 
     def apply(self, tx: Tx) -> None:
         if followed(tx.tables) and not has_reached_primary(tx.tables):

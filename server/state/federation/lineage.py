@@ -166,7 +166,6 @@ class AcceptPosition(Struct, ServerCommand, frozen=True):
     """Record an operator's consent that the data at `position` replaces this site's data, which has this digest."""
 
     kind: ClassVar[str] = "lineage.accept"
-    since: ClassVar[int] = 6
     position: Position
     digest: bytes
 
@@ -180,7 +179,6 @@ class MarkForked(Struct, ServerCommand, frozen=True):
     """Set `Lineage.is_forked`, if this secondary is still at `position`."""
 
     kind: ClassVar[str] = "lineage.forked"
-    since: ClassVar[int] = 6
     position: Position
 
     def apply(self, tx: Tx) -> None:

@@ -105,7 +105,6 @@ class SetLink(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "link.set"
-    since: ClassVar[int] = 5
     maps: ClassVar[dict[str, type]] = {"link": LinkRow}
     name: str
     link: Mapping[str, object]
@@ -129,7 +128,6 @@ class DeleteLink(Struct, ServerCommand, frozen=True):
     """Remove a link."""
 
     kind: ClassVar[str] = "link.delete"
-    since: ClassVar[int] = 5
     name: str
 
     def apply(self, tx: Tx) -> bool:

@@ -75,7 +75,6 @@ class SetLinkToken(Struct, ServerCommand, frozen=True):
     """Create a link token and its pending link. It replaces an earlier token, or a link that was never accepted."""
 
     kind: ClassVar[str] = "link-token.set"
-    since: ClassVar[int] = 5
     name: str
     id: str
     ca_pem: str
@@ -104,7 +103,6 @@ class UseLinkToken(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "link-token.use"
-    since: ClassVar[int] = 5
     maps: ClassVar[dict[str, type]] = {"link": LinkRow}
     id: str
     name: str
@@ -144,7 +142,6 @@ class AdmitLink(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "link.admit"
-    since: ClassVar[int] = 5
     maps: ClassVar[dict[str, type]] = {"link": LinkRow}
     name: str
     link: Mapping[str, object]
@@ -205,7 +202,6 @@ class AcceptLink(Struct, ServerCommand, frozen=True):
     """Accept a waiting link. An accepted link stays as it is."""
 
     kind: ClassVar[str] = "link.accept"
-    since: ClassVar[int] = 5
     name: str
 
     def apply(self, tx: Tx) -> None:
@@ -221,7 +217,6 @@ class RemoveLink(Struct, ServerCommand, frozen=True):
     """Remove a link and its token, and remember the removal."""
 
     kind: ClassVar[str] = "link.remove"
-    since: ClassVar[int] = 5
     name: str
     force: bool = False
 

@@ -31,7 +31,6 @@ class SetLinkCa(Struct, ServerCommand, frozen=True):
     """Create the link CA, or replace the one whose certificate is `previous_pem`."""
 
     kind: ClassVar[str] = "link.set-ca"
-    since: ClassVar[int] = 5
     cert_pem: str
     key_pem: str
     cluster_ca: str
@@ -53,7 +52,6 @@ class SetWanAddress(Struct, ServerCommand, frozen=True):
     """Record the address at which other sites reach the server `name`. "" means its address within this site."""
 
     kind: ClassVar[str] = "link.set-wan-address"
-    since: ClassVar[int] = 5
     name: str
     address: str = ""
 

@@ -52,7 +52,6 @@ class SetPeeringToken(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "peering.set-token"
-    since: ClassVar[int] = 5
     name: str
     id: str
     meta: dict[str, str]
@@ -89,7 +88,6 @@ class UsePeeringToken(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "peering.use-token"
-    since: ClassVar[int] = 5
     maps: ClassVar[dict[str, type]] = {"link": LinkRow}
     token_id: str
     link: Mapping[str, object]
@@ -125,7 +123,6 @@ class EstablishPeering(Struct, ServerCommand, frozen=True):
     """Record the cluster that has accepted this site's use of its peering token. `id` is used if the peering is new."""
 
     kind: ClassVar[str] = "peering.establish"
-    since: ClassVar[int] = 5
     maps: ClassVar[dict[str, type]] = {"link": LinkRow}
     name: str
     id: str
@@ -146,7 +143,6 @@ class DeletePeering(Struct, ServerCommand, frozen=True):
     """Delete a peering and its token. A federated datacenter of that name is left alone."""
 
     kind: ClassVar[str] = "peering.delete"
-    since: ClassVar[int] = 5
     name: str
 
     def apply(self, tx: Tx) -> bool:

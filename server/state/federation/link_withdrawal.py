@@ -108,7 +108,6 @@ class WithdrawLink(Struct, ServerCommand, frozen=True):
     """Remove an introduced link, if it still has this `create_index` and does not lead to this site's primary."""
 
     kind: ClassVar[str] = "link.withdraw"
-    since: ClassVar[int] = 6
     name: str
     create_index: int
 
@@ -127,7 +126,6 @@ class TerminateLink(Struct, ServerCommand, frozen=True):
     """Record that an operator of the other site has removed a link, and withdraw the links that it sponsored."""
 
     kind: ClassVar[str] = "link.terminate"
-    since: ClassVar[int] = 6
     name: str
     create_index: int
     reason: str
@@ -148,7 +146,6 @@ class AdoptLink(Struct, ServerCommand, frozen=True):
     """Record that an operator has asked for a link that was already introduced, so that it is never withdrawn."""
 
     kind: ClassVar[str] = "link.adopt"
-    since: ClassVar[int] = 6
     name: str
 
     def apply(self, tx: Tx) -> None:

@@ -72,7 +72,6 @@ class BlockToken(Struct, AclCommand, frozen=True):
     """Refuse a token at this site, until it is unblocked."""
 
     kind: ClassVar[str] = "override.block-token"
-    since: ClassVar[int] = 5
     accessor: str
 
     def apply(self, tx: Tx) -> bool:
@@ -103,7 +102,6 @@ class UnblockToken(Struct, AclCommand, frozen=True):
     """Accept a blocked token again."""
 
     kind: ClassVar[str] = "override.unblock-token"
-    since: ClassVar[int] = 5
     accessor: str
 
     def apply(self, tx: Tx) -> bool:
@@ -126,7 +124,6 @@ class DropObsoleteBlocks(Struct, ServerCommand, frozen=True):
     """Remove the dormant blocks. Only leaders up to 0.7.0 propose this."""
 
     kind: ClassVar[str] = "override.drop-obsolete"
-    since: ClassVar[int] = 5
 
     def apply(self, tx: Tx) -> None:
         for row in sorted(_dormant_blocks(tx.tables)):
@@ -138,7 +135,6 @@ class AddLocalDeny(Struct, IntentionCommand, frozen=True):
     """Deny connections from `source` to `destination` at this site, whatever the intentions say."""
 
     kind: ClassVar[str] = "override.deny"
-    since: ClassVar[int] = 5
     source: str
     destination: str
 
@@ -161,7 +157,6 @@ class RemoveLocalDeny(Struct, IntentionCommand, frozen=True):
     """Remove a local deny, so that the intentions decide again."""
 
     kind: ClassVar[str] = "override.undeny"
-    since: ClassVar[int] = 5
     source: str
     destination: str
 

@@ -68,7 +68,6 @@ class SetPrimary(Struct, ServerCommand, frozen=True):
     """Record the primary that this site recognizes. With `if_unset`, an existing record stays."""
 
     kind: ClassVar[str] = "primary.set"
-    since: ClassVar[int] = 5
     datacenter: str
     federation_id: str = ""
     epoch: int = 0

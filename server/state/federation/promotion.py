@@ -6,7 +6,7 @@ its leader appends none behind `HandOver`. That command steps down only if the s
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 from msgspec import Struct
 
@@ -26,7 +26,6 @@ from rostra.server.state.federation.lineage import (
 from rostra.server.state.federation.primary import PrimaryRow, followed, put_primary
 from rostra.server.state.federation.terms import BeginTerm
 from rostra.wire.errors import Conflict, NoLeader
-from rostra.wire.feature_level import Since
 
 
 class HandoverRow(NamedTuple):
@@ -43,12 +42,11 @@ class ChangePrimary(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "primary.change"
-    since: ClassVar[int] = 5
     expected: tuple[str | int, ...]
     datacenter: str
     federation_id: str
     epoch: int
-    discarded: Annotated[tuple[Span, ...], Since(6)] = ()
+    discarded: tuple[Span, ...] = ()
 
     def apply(self, tx: Tx) -> bool:
         """Return True if the site now recognizes that primary."""
@@ -63,7 +61,6 @@ class SuspendWrites(Struct, ServerCommand, frozen=True):
     """Begin or prolong a handover to `successor`, if this site is the primary of this epoch."""
 
     kind: ClassVar[str] = "primary.suspend-writes"
-    since: ClassVar[int] = 5
     successor: str
     federation_id: str
     epoch: int
@@ -82,7 +79,6 @@ class ResumeWrites(Struct, ServerCommand, frozen=True):
     """Abandon the handover that began at the index `suspension`."""
 
     kind: ClassVar[str] = "primary.resume-writes"
-    since: ClassVar[int] = 5
     suspension: int
 
     def apply(self, tx: Tx) -> bool:
@@ -98,7 +94,6 @@ class HandOver(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "primary.hand-over"
-    since: ClassVar[int] = 5
     suspension: int
     stored: int
 

@@ -10,7 +10,7 @@ The leader validates the rows before it proposes them (`server/federation/replic
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Annotated, Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import msgpack
 from msgspec import Struct
@@ -29,7 +29,6 @@ from rostra.server.state.mesh.intention import invalidate_intention
 from rostra.server.state.mesh.peer_intention import keep_head_for_peers
 from rostra.wire.codec import decode_row
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.feature_level import Since
 
 #: The replicated tables, by their attribute of `Tables`. The names are sent over links and stored in the Raft log.
 REPLICATED: Mapping[str, Any] = {
@@ -102,7 +101,6 @@ class ClaimStream(Struct, ServerCommand, frozen=True):
     """Make `stream` the only one that may write, and discard the chunks that an earlier one has staged."""
 
     kind: ClassVar[str] = "replication.claim"
-    since: ClassVar[int] = 5
     stream: str
     datacenter: str
 
@@ -122,7 +120,6 @@ class StageReplicated(Struct, ServerCommand, frozen=True):
     """Stage chunk `number` of a transaction that is too large for one command. It has no effect yet."""
 
     kind: ClassVar[str] = "replication.stage"
-    since: ClassVar[int] = 5
     stream: str
     number: int
     changes: bytes
@@ -144,16 +141,15 @@ class ApplyReplicated(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "replication.apply"
-    since: ClassVar[int] = 5
     stream: str
     federation_id: str
     epoch: int
     changes: bytes = b""
     staged: int = 0
     index: int = 0
-    changed: Annotated[int, Since(6)] = 0
-    spans: Annotated[tuple[Span, ...], Since(6)] = ()
-    terms: Annotated[tuple[Term, ...], Since(8)] = ()
+    changed: int = 0
+    spans: tuple[Span, ...] = ()
+    terms: tuple[Term, ...] = ()
 
     def apply(self, tx: Tx) -> None:
         tables = tx.tables
@@ -193,7 +189,6 @@ class ConfirmCopy(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "replication.confirm"
-    since: ClassVar[int] = 6
     primary: Writer
     index: int
     confirmed_ms: int

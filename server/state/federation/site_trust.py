@@ -74,13 +74,12 @@ class SetSiteTrust(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "site-trust.set"
-    since: ClassVar[int] = 5
     site: str
     cluster_id: str
     trust_domain: str
     roots: tuple[str, ...]
     our_name_there: str
-    intermediates: Annotated[tuple[str, ...], Since(8)] = ()
+    intermediates: tuple[str, ...] = ()
 
     def apply(self, tx: Tx) -> bool:
         """Return False if the link has changed, or if the trust domain is taken or is not the pinned one."""
@@ -111,7 +110,6 @@ class SetSiteReport(Struct, ServerCommand, frozen=True):
     """Store the `SiteReportRow` with the fields `report`, if the link is accepted and leads to `cluster_id`."""
 
     kind: ClassVar[str] = "site-trust.report"
-    since: ClassVar[int] = 5
     maps: ClassVar[dict[str, type]] = {"report": SiteReportRow}
     site: str
     cluster_id: str
@@ -127,7 +125,6 @@ class ReportSiteRoots(Struct, ServerCommand, frozen=True):
     """Store a node's `NodeSiteRootsRow`."""
 
     kind: ClassVar[str] = "site-trust.node"
-    since: ClassVar[int] = 5
     node: str
     trusts: tuple[str, ...] = ()
     behind: str = ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -22,7 +22,6 @@ from rostra.server.state.history.versions import (
     version_key,
 )
 from rostra.wire.errors import BadRequest, Conflict, NotFound
-from rostra.wire.feature_level import Since
 
 PREFIXES_MAX = 64
 PREFIX_CHARS_MAX = 512
@@ -32,7 +31,6 @@ class BeginHistory(Struct, ServerCommand, frozen=True):
     """Start to record entries, intentions and policies. The leader proposes this once all servers support it."""
 
     kind: ClassVar[str] = "history.begin"
-    since: ClassVar[int] = 6
 
     def apply(self, tx: Tx) -> None:
         for kind in ALWAYS_RECORDED:
@@ -43,7 +41,6 @@ class EnableHistory(Struct, frozen=True):
     """Record the changes of all keys with this prefix from now on."""
 
     kind: ClassVar[str] = "history.enable"
-    since: ClassVar[int] = 6
     prefix: str
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
@@ -71,7 +68,6 @@ class DisableHistory(Struct, frozen=True):
     """Stop recording a prefix, and delete the versions of the keys that no other prefix covers."""
 
     kind: ClassVar[str] = "history.disable"
-    since: ClassVar[int] = 6
     prefix: str
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
@@ -100,7 +96,6 @@ class SetHistoryLimits(Struct, OperatorCommand, frozen=True):
     """Change the fields of `LimitsRow` that are not None."""
 
     kind: ClassVar[str] = "history.limits"
-    since: ClassVar[int] = 6
     versions: int | None = None
     days: int | None = None
     size_mib: int | None = None
@@ -118,7 +113,6 @@ class PruneHistory(Struct, ServerCommand, frozen=True):
     """Delete a kind's oldest versions while they exceed `size_bytes`, or were replaced before `before_ms`."""
 
     kind: ClassVar[str] = "history.prune"
-    since: ClassVar[int] = 6
     of_kind: str
     before_ms: int
     size_bytes: int
@@ -149,9 +143,8 @@ class PurgeVersions(Selection, frozen=True):
     """
 
     kind: ClassVar[str] = "history.purge"
-    since: ClassVar[int] = 6
     version: int | None = None
-    is_exact: Annotated[bool, Since(7)] = False
+    is_exact: bool = False
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         return self.may_write(can)

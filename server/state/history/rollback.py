@@ -27,7 +27,6 @@ class RollbackKey(Struct, frozen=True):
     """
 
     kind: ClassVar[str] = "kv.rollback"
-    since: ClassVar[int] = 6
     key: str
     to_index: int = 0
     to_ms: int = 0
@@ -54,7 +53,6 @@ class RollbackTree(Struct, frozen=True):
     """
 
     kind: ClassVar[str] = "kv.rollback-tree"
-    since: ClassVar[int] = 6
     prefix: str
     to_index: int = 0
     to_ms: int = 0

@@ -54,7 +54,6 @@ class UndoWrite(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "history.undo"
-    since: ClassVar[int] = 7
     write_index: int
     checked_at: int
     is_partial: bool = False

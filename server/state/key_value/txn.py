@@ -156,7 +156,6 @@ class Transact(Struct, frozen=True):
     """
 
     kind: ClassVar[str] = "txn.apply"
-    since: ClassVar[int] = 3
     made_of: ClassVar[str] = "parts"
     parts: tuple[tuple[str, dict[str, object]], ...]
     is_aborted: bool = False

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import takewhile
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
 from msgspec import Struct
 
@@ -30,7 +30,7 @@ from rostra.server.state.key_value.session import end_session
 from rostra.wire.codec import Unknown
 from rostra.wire.conventions.lock_timing import SESSION_FAILURE_DEFAULT_S
 from rostra.wire.errors import BadRequest, Conflict, NotFound
-from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Since, width_at
+from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, width_at
 
 #: The secret that holds the key of the cluster CA. It is not encrypted in the Raft log, because every earlier release
 #: reads it from there.
@@ -197,7 +197,7 @@ class NodeReports(Struct, ServerCommand, frozen=True):
 
     kind: ClassVar[str] = "cluster.node-reports"
     reports: tuple[tuple[str, str, tuple[str, ...]], ...]
-    issuers: Annotated[tuple[str, ...], Since(3)] = ()
+    issuers: tuple[str, ...] = ()
 
     def apply(self, tx: Tx) -> None:
         for at, (name, version, anchors) in enumerate(self.reports):
@@ -256,7 +256,6 @@ class RaiseLevel(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "cluster.raise-level"
-    since: ClassVar[int] = 3
     level: int
 
     def apply(self, tx: Tx) -> int:

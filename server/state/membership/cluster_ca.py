@@ -99,7 +99,6 @@ class BeginClusterCa(Struct, ServerCommand, frozen=True):
     """Start a rotation of the cluster CA by distributing the new CA."""
 
     kind: ClassVar[str] = "cluster-ca.begin"
-    since: ClassVar[int] = 3
     cert_pem: str
     key_pem: str
 
@@ -120,7 +119,6 @@ class GoOnWithClusterCa(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "cluster-ca.go-on"
-    since: ClassVar[int] = 3
     used: bool
 
     def apply(self, tx: Tx) -> bool:
@@ -150,7 +148,6 @@ class TrustSecret(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "cluster-ca.trust-secret"
-    since: ClassVar[int] = 3
     trusts_secret: bool
 
     def apply(self, tx: Tx) -> None:

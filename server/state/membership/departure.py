@@ -7,7 +7,7 @@ survives changes of the leader, stands still without one, and does not depend on
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, cast
+from typing import ClassVar, cast
 
 from msgspec import Struct
 from sortedcontainers import SortedList
@@ -31,20 +31,18 @@ from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.resource import Pair, Resource, Table, regroup
 from rostra.server.state.engine.transaction import ServerCommand, Tables, Tx
 from rostra.server.state.membership.cluster import ForgetNode, put_member
-from rostra.wire.feature_level import Since
 
 
 class RecordUsage(Struct, ServerCommand, frozen=True):
     """Store a member's timeouts, and the hashes of the tokens that it has gained and released."""
 
     kind: ClassVar[str] = "departure.usage"
-    since: ClassVar[int] = 8
     name: str
     key_hash: str
     reconnect_timeout_ms: int = 0
     gained: tuple[str, ...] = ()
     released: tuple[str, ...] = ()
-    session_failure_timeout_ms: Annotated[int, Since(10)] = 0
+    session_failure_timeout_ms: int = 0
 
     def apply(self, tx: Tx) -> None:
         member = tx.tables.members.get(self.name)
@@ -63,7 +61,6 @@ class CountAbsence(Struct, ServerCommand, frozen=True):
     """Advance the absence clock, and then start the count of the members in `absent`."""
 
     kind: ClassVar[str] = "departure.count"
-    since: ClassVar[int] = 8
     elapsed_ms: int
     absent: tuple[str, ...] = ()
 
@@ -78,7 +75,6 @@ class SuspendTokens(Struct, ServerCommand, frozen=True):
     """Suspend the tokens of a member that has left, if its row still has the modify index `cas`."""
 
     kind: ClassVar[str] = "departure.suspend"
-    since: ClassVar[int] = 8
     name: str
     cas: int
 
@@ -92,7 +88,6 @@ class RemoveMember(Struct, ServerCommand, frozen=True):
     """Remove a member with everything that belongs to it. With `cas`, its row must still have that modify index."""
 
     kind: ClassVar[str] = "departure.remove"
-    since: ClassVar[int] = 8
     name: str
     key_hash: str
     cas: int | None = None
@@ -118,7 +113,6 @@ class ForgetHolders(Struct, ServerCommand, frozen=True):
     """Forget removed nodes, each given as (name, key hash), and delete their suspended tokens."""
 
     kind: ClassVar[str] = "departure.forget"
-    since: ClassVar[int] = 8
     holders: tuple[tuple[str, str], ...]
 
     def apply(self, tx: Tx) -> None:
@@ -131,7 +125,6 @@ class SettleTokens(Struct, ServerCommand, frozen=True):
     """Make the tokens of a restored snapshot agree with the current members."""
 
     kind: ClassVar[str] = "departure.settle"
-    since: ClassVar[int] = 8
 
     def apply(self, tx: Tx) -> None:
         tables = tx.tables

@@ -63,7 +63,6 @@ class SetJoinToken(Struct, ServerCommand, frozen=True):
     """Create a join token. `token` has the fields of JoinTokenRow by name, without id and indexes."""
 
     kind: ClassVar[str] = "join-token.set"
-    since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"token": JoinTokenRow}
     id: str
     token: Mapping[str, object]
@@ -94,7 +93,6 @@ class UseJoinToken(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "join-token.use"
-    since: ClassVar[int] = 3
     id: str
     name: str
     key_hash: str
@@ -152,7 +150,6 @@ class RevokeJoinToken(Struct, OperatorCommand, frozen=True):
     """Revoke a join token. Nodes that it has admitted remain."""
 
     kind: ClassVar[str] = "join-token.revoke"
-    since: ClassVar[int] = 3
     id: str
 
     def apply(self, tx: Tx) -> bool:

@@ -34,7 +34,6 @@ class RevokeKey(Struct, ServerCommand, frozen=True):
     """Revoke a node's key. A voting server must be removed first."""
 
     kind: ClassVar[str] = "node.revoke"
-    since: ClassVar[int] = 3
     name: str
     key_hash: str
 
@@ -57,7 +56,6 @@ class RestoreKey(Struct, OperatorCommand, frozen=True):
     """Undo the revocation of a node's key."""
 
     kind: ClassVar[str] = "node.restore"
-    since: ClassVar[int] = 3
     key_hash: str
 
     def apply(self, tx: Tx) -> bool:

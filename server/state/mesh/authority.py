@@ -135,7 +135,6 @@ class SetAuthority(Struct, ServerCommand, frozen=True):
     """Replace the whole mesh CA. Raises Conflict if the CA has changed since it was read at index `cas`."""
 
     kind: ClassVar[str] = "ca.set"
-    since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"roots": RootRow, "rotation": RotationRow, "formers": FormerRow}
     why: str
     cas: int
@@ -182,7 +181,6 @@ class ReportBundles(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "ca.bundles"
-    since: ClassVar[int] = 3
     maps: ClassVar[dict[str, type]] = {"holders": Holder}
     node: str
     edition: int

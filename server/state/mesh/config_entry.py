@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice
-from typing import Annotated, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -68,7 +68,6 @@ from rostra.server.state.mesh.intention import DeleteIntention, SetIntention, in
 from rostra.server.state.mesh.peer_intention import WATCH_KEY as OF_PEERS
 from rostra.server.state.mesh.peer_intention import peer_entry_row, set_peer_entry
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.feature_level import Since
 from rostra.wire.reasons import Reason
 
 #: The watch key of all gateway entries. It is invalidated without a row key: one entry can bind or unbind others.
@@ -100,11 +99,10 @@ class ChangeEntries(Struct, frozen=True):
     """
 
     kind: ClassVar[str] = "config.change"
-    since: ClassVar[int] = 3
     writes: tuple[dict[str, object], ...] = ()
     deletes: tuple[str, ...] = ()
     cas: dict[str, int] | None = None
-    peer_sources: Annotated[str, Since(5)] = ""
+    peer_sources: str = ""
 
     def replacing(self, stored: Iterable[Json]) -> ChangeEntries:
         """Return the command that replaces whole entries, including their sources with a `Peer`. Every writer needs it.

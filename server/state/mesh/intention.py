@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import chain
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -39,7 +39,6 @@ from rostra.server.state.mesh.effective_intention import derived_id, effective, 
 from rostra.server.state.mesh.peer_intention import WATCH_KEY as OF_PEERS
 from rostra.server.state.mesh.peer_intention import as_intention_row, check_unchanged, keep_head_for_peers, peer_keys
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.feature_level import Since
 from rostra.wire.reasons import Reason
 
 #: The size allowed for a source's field names and its action.
@@ -84,9 +83,9 @@ class SetIntention(Struct, frozen=True):
     meta: dict[str, str] = field(default_factory=dict)
     id: str = ""
     #: HTTP permissions, which replace `action`.
-    permissions: Annotated[tuple[dict[str, object], ...], Since(3)] = ()
-    drain_ms: Annotated[int, Since(3)] = 0
-    cas: Annotated[int | None, Since(6)] = None  # see `check_unchanged`
+    permissions: tuple[dict[str, object], ...] = ()
+    drain_ms: int = 0
+    cas: int | None = None  # see `check_unchanged`
 
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         """Require intention write permission on the destination, and on the previous destination if `id` exists."""
@@ -209,7 +208,7 @@ class DeleteIntention(Struct, IntentionCommand, frozen=True):
     kind: ClassVar[str] = "intention.delete"
     source: str
     destination: str
-    cas: Annotated[int | None, Since(6)] = None  # see `check_unchanged`
+    cas: int | None = None  # see `check_unchanged`
 
     def apply(self, tx: Tx) -> bool:
         key = (self.source, self.destination)

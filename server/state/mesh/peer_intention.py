@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -27,7 +27,6 @@ from rostra.server.state.engine.resource import Resource, Table
 from rostra.server.state.engine.rows import ConfigEntryRow, IntentionRow
 from rostra.server.state.engine.transaction import IntentionCommand, Leader, Tables, Tx, View
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.feature_level import Since
 
 #: It is invalidated without a row key, because queries of several shapes read it.
 WATCH_KEY = "table:peer-intentions"
@@ -37,10 +36,9 @@ class SetPeerIntention(Struct, IntentionCommand, frozen=True):
     """Create or replace one intention. `source` is an item of a service-intentions entry's `Sources`, with `Peer`."""
 
     kind: ClassVar[str] = "peer-intention.set"
-    since: ClassVar[int] = 5
     destination: str
     source: dict[str, object]
-    cas: Annotated[int | None, Since(6)] = None  # see `check_unchanged`
+    cas: int | None = None  # see `check_unchanged`
 
     def before_log(self, leader: Leader) -> SetPeerIntention:
         (source,) = checked({"Kind": INTENTIONS, "Name": self.destination, "Sources": (self.source,)})["Sources"]
@@ -70,11 +68,10 @@ class DeletePeerIntention(Struct, IntentionCommand, frozen=True):
     """Delete one intention. Names are compared without case. The result is True even if there is no such intention."""
 
     kind: ClassVar[str] = "peer-intention.delete"
-    since: ClassVar[int] = 5
     peer: str
     source: str
     destination: str
-    cas: Annotated[int | None, Since(6)] = None  # see `check_unchanged`
+    cas: int | None = None  # see `check_unchanged`
 
     def apply(self, tx: Tx) -> bool:
         check_unchanged(tx.tables.peer_intentions.get(self.destination.lower()), self.cas, self.destination)

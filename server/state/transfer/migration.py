@@ -88,7 +88,6 @@ class BeginMigration(Struct, ServerCommand, frozen=True):
     """Begin to follow Consul, or replace the addresses and credentials of a migration."""
 
     kind: ClassVar[str] = "migration.begin"
-    since: ClassVar[int] = 6
     addresses: tuple[str, ...]
     credentials: str
     own: tuple[str, ...] = ()
@@ -109,7 +108,6 @@ class ClaimMigration(Struct, ServerCommand, frozen=True):
     """Become the writer. The result is the claim."""
 
     kind: ClassVar[str] = "migration.claim"
-    since: ClassVar[int] = 6
 
     def apply(self, tx: Tx) -> int:
         tx.put(tx.tables.migration, "", current_migration(tx.tables)._replace(writer=tx.index))
@@ -120,7 +118,6 @@ class NoteMigration(Struct, ServerCommand, frozen=True):
     """Set the fields of the `MigrationRow` that are not None."""
 
     kind: ClassVar[str] = "migration.note"
-    since: ClassVar[int] = 6
     writer: int
     is_frozen: bool | None = None
     agents: tuple[str, ...] | None = None
@@ -141,7 +138,6 @@ class SetPhase(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "migration.phase"
-    since: ClassVar[int] = 6
     writer: int
     name: str
     consul_index: int = 0
@@ -191,7 +187,6 @@ class SetHost(Struct, ServerCommand, frozen=True):
     """Record whether an attached host is fronted. None: the host is not attached."""
 
     kind: ClassVar[str] = "migration.host"
-    since: ClassVar[int] = 6
     node: str
     is_fronted: bool | None = None
 
@@ -207,7 +202,6 @@ class ImportRows(Struct, ServerCommand, frozen=True):
     """Store Consul's sessions and keys with their IDs, holders and indexes, and remove those that it no longer has."""
 
     kind: ClassVar[str] = "migration.import"
-    since: ClassVar[int] = 6
     writer: int
     sessions: tuple[tuple[Any, ...], ...] = ()
     keys: tuple[tuple[Any, ...], ...] = ()

@@ -26,7 +26,6 @@ class SetRecoveryKey(Struct, ServerCommand, frozen=True):
     """Set the recovery key. `replaces` is the ID of the current key, or "" if the cluster must not have one yet."""
 
     kind: ClassVar[str] = "recovery-key.set"
-    since: ClassVar[int] = 4
     id: str
     public_key: bytes
     replaces: str = ""

@@ -15,7 +15,7 @@ A secondary also keeps its copy of what the primary owns, because the snapshot's
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Annotated, Any, ClassVar
+from typing import Any, ClassVar
 
 from msgspec import Struct
 
@@ -37,7 +37,6 @@ from rostra.server.state.membership.departure import SettleTokens
 from rostra.server.state.transfer.agent_rows import keep_agent_rows
 from rostra.server.state.transfer.restored_locks import displaced_holders, take_displaced_locks
 from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.feature_level import Since
 
 #: The maximum number of staged chunks: 1 GiB at 256 KiB each.
 CHUNKS_MAX = 4096
@@ -52,7 +51,6 @@ class StageState(Struct, ServerCommand, frozen=True):
     """Stage chunk `number` of a snapshot to restore (see `snapshot.py`). Chunk 0 discards what was staged before."""
 
     kind: ClassVar[str] = "state.stage"
-    since: ClassVar[int] = 3
     upload: str
     number: int
     chunk: bytes
@@ -89,12 +87,11 @@ class ReplaceState(Struct, ServerCommand, frozen=True):
     """
 
     kind: ClassVar[str] = "state.replace"
-    since: ClassVar[int] = 3
     upload: str
     chunks: int
     index: int = 0
-    compared_at: Annotated[int, Since(6)] = 0
-    followers: Annotated[tuple[str, ...] | None, Since(6)] = None
+    compared_at: int = 0
+    followers: tuple[str, ...] | None = None
 
     def apply(self, tx: Tx) -> int:
         """Return the state's new index, or 0 if `compared_at` is outdated. Raises Conflict."""
@@ -129,7 +126,6 @@ class DropStagedState(Struct, ServerCommand, frozen=True):
     """Discard the staged chunks of an abandoned restore."""
 
     kind: ClassVar[str] = "state.unstage"
-    since: ClassVar[int] = 3
     upload: str
 
     def apply(self, tx: Tx) -> bool:
@@ -144,7 +140,6 @@ class RaiseIndex(Struct, OperatorCommand, frozen=True):
     """Continue every query's index and every `LockIndex` far above another cluster's index, as a restore does."""
 
     kind: ClassVar[str] = "state.raise-index"
-    since: ClassVar[int] = 6
     above: int
 
     def apply(self, tx: Tx) -> int:

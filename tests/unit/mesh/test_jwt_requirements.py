@@ -1,4 +1,4 @@
-"""Errors and warnings about JWT requirements, their form for older agents, and the removal of tokens from logs."""
+"""Errors and warnings about JWT requirements, and the removal of tokens from logs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from rostra.mesh.entries import decode, lines
-from rostra.mesh.jwt_requirements import effect_on_older_agents, newer_field, without_words
 from rostra.mesh.lint import remarks
 from rostra.mesh.log_format import without_tokens
 from tests.support.mesh_entries import all_http, by_key, entry, intentions, permission
@@ -55,15 +54,6 @@ def test_rules_that_miss_their_requests_get_a_warning() -> None:
     assert not any("use Word" in warnings(one) for one in everywhere(Word="a"))
     assert "add OPTIONS" in warnings(intentions("api", web=[rule(is_open=True)]))
     assert "only a string" in warnings(intentions("api", web=[rule(Word=str(2**53))]))
-    assert "boolean" in effect_on_older_agents(intentions("api", web=[rule("deny", Value=False)]))
-
-
-def test_word_is_found_and_rewritten_in_every_place() -> None:
-    for one in everywhere(Word="a"):
-        assert (newer_field(one), newer_field(without_words(one))) == ("Word", "")
-    for one in everywhere(Value="a"):
-        assert without_words(one) == one
-    assert not newer_field(entry("service-defaults", "api", Meta={"JWT": "Word"}))
 
 
 @pytest.mark.parametrize(
