@@ -42,6 +42,7 @@ async def found(
         await _initialize_cluster(node, members)
     if not node.tables.roots.rows:
         await _await_feature_levels(node)
+        await node.level.raise_it()
     # The entries can hold denies, and clients are served even if a later step fails.
     await entries.write_missing()
     mesh_ca.allow_first_root()
@@ -54,7 +55,7 @@ async def found(
 
 
 async def _await_feature_levels(node: ServerNode) -> None:
-    """Wait briefly until every server has announced its feature level. Config entries may depend on it."""
+    """Wait briefly until every server has announced its feature level. A new cluster then starts at their level."""
     deadline = node.clock() + MEETING_S
     while not all(server.level for server in node.level.announced()) and node.clock() < deadline:
         await asyncio.sleep(0.02)
