@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 #:    The command `lock.take-all`, and the `semaphore` of a closed lock. Closed locks have a longer time.
 #:    A restore, an undo or a write of a semaphore gives a closed lock or slot to nobody.
 LEVEL = 12
-#: The level of release 0.1.0: the default of commands and fields, and the level at which every cluster starts.
+#: The level of release 0.1.0: the default of stored fields, and the level at which every cluster starts.
 FIRST_LEVEL = 2
 #: The lowest feature level of any node, linked site, hold or running cluster: that of OLDEST_RELEASE. A release may
 #: raise it, at most to the level of the previous release. Stored data of lower levels still opens.
@@ -107,8 +107,8 @@ def width_at(row: Any, level: int) -> int | None:
 class Needs:
     """The minimum feature levels of commands and their fields.
 
-    `kind in needs` is true if that command, or one of its fields, needs more than FIRST_LEVEL. The levels come from the
-    command classes:
+    `kind in needs` is true if that command, or one of its fields, needs more than OLDEST_LEVEL, or if it has nested
+    commands. The levels come from the command classes:
 
     - `since` is the level of the command itself, and a `Since` annotation is the level of a field.
     - `maps` gives the row type of each field that holds a row as a map, or a list of such maps.
@@ -122,23 +122,22 @@ class Needs:
         for command in commands:
             if hasattr(command, "made_of"):
                 self._made_of[command.kind] = command.made_of
-            since = getattr(command, "since", FIRST_LEVEL)
-            newer = {"": since} if since > FIRST_LEVEL else {}
-            newer |= newer_fields(command)
+            levels = {"": getattr(command, "since", OLDEST_LEVEL), **newer_fields(command)}
             for name, row in getattr(command, "maps", {}).items():
-                newer |= {f"{name}.{field}": level for field, level in newer_fields(row).items()}
+                levels |= {f"{name}.{field}": level for field, level in newer_fields(row).items()}
+            newer = {what: level for what, level in levels.items() if level > OLDEST_LEVEL}
             if newer or command.kind in self._made_of:
                 self.newer[command.kind] = newer
 
     def __contains__(self, kind: object) -> bool:
         return kind in self.newer
 
-    def level(self, kind: str, args: Mapping[str, Any], at_least: int = FIRST_LEVEL) -> int:
+    def level(self, kind: str, args: Mapping[str, Any], at_least: int = OLDEST_LEVEL) -> int:
         """Return the feature level that a command needs. `args` are its encoded fields, without defaults.
 
         Pass the available level as `at_least`, so that the features up to that level are not searched for.
         """
-        needed = max(at_least, FIRST_LEVEL)
+        needed = max(at_least, OLDEST_LEVEL)
         newer = self.newer.get(kind)
         if newer is None:
             return needed

@@ -738,10 +738,6 @@ class Served:
     def send_error(self, request_id: int, error: RostraError) -> None:
         self.connection.send(pack((request_id, "err", *error.to_wire())))
 
-    @property
-    def sends_reasons(self) -> bool:
-        return True
-
     def on_lost(self, reason: str) -> None:
         streams, self.streams = self.streams, {}
         for stream in streams.values():

@@ -2,8 +2,8 @@
 
 Each version supports features up to some level, and a server announces that level when it connects to another. The
 leader calls `raise_it` periodically, and `check` before it appends a command. Every server calls `refusal` to turn away
-servers that are too old. These methods depend only on the Raft configuration, the announced levels and the cluster's
-current level, so any server can explain why a feature is not available yet.
+servers below the level in force. These methods depend only on the Raft configuration, the announced levels and the
+cluster's current level, so any server can explain why a feature is not available yet.
 
 A server with `max_feature_level` holds the whole cluster at that level, as a server of an older version does.
 """
@@ -112,10 +112,6 @@ class ClusterLevel:
             log.info("feature level raised", now=common, before=before)
         return any(server.allowed > self.in_force for server in self.announced())
 
-    def reaches(self, level: int) -> bool:
-        """Return whether the cluster has this feature level, or is about to be raised to it."""
-        return self.in_force >= level or self._common() >= level
-
     def _common(self) -> int:
         """Return the highest feature level that every server allows.
 
@@ -218,7 +214,6 @@ class ClusterLevel:
             }
             for kind, parts in NEEDS.newer.items()
             for part, needed in parts.items()
-            if needed > OLDEST_LEVEL
         ]
         servers = [
             ServerLevel(name=name, version=version, level=level, max_level=hold.level if hold else 0)

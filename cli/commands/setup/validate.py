@@ -32,7 +32,6 @@ def _validate(call: Call) -> None:
     if not call["quiet"]:
         from rostra.cli.commands.shared.upgrade_preview import upcoming_changes
 
-        warn(*found.upgrade_warnings)
         warn(*(f"after the upgrade: {change}" for change in upcoming_changes(found)))
         for obstacle in startup_checks.obstacles_on_this_host(found):
             warn(f"an agent would not start on this host with only these files: {obstacle}")

@@ -10,14 +10,24 @@ from rostra.server.state.commands import COMMANDS
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import encode_value
-from rostra.wire.feature_level import FIRST_LEVEL, LEVEL, Needs, Since, level_in, newer_fields, version_in, width_at
+from rostra.wire.feature_level import (
+    FIRST_LEVEL,
+    LEVEL,
+    OLDEST_LEVEL,
+    Needs,
+    Since,
+    level_in,
+    newer_fields,
+    version_in,
+    width_at,
+)
 
 
 class Row(NamedTuple):
     name: str
     port: int = 0
-    zone: Annotated[str, Since(4)] = ""
-    weight: Annotated[int, Since(5)] = 1
+    zone: Annotated[str, Since(14)] = ""
+    weight: Annotated[int, Since(15)] = 1
 
 
 class Old(Struct, frozen=True):
@@ -29,16 +39,16 @@ class Grown(Struct, frozen=True):
     kind: ClassVar[str] = "grown"
     maps: ClassVar[dict[str, type]] = {"row": Row, "rows": Row}
     name: str = ""
-    ttl_ms: Annotated[int, Since(4)] = 0
+    ttl_ms: Annotated[int, Since(14)] = 0
     row: dict[str, Any] | None = None
     rows: tuple[dict[str, Any], ...] = ()
 
 
 class New(Struct, frozen=True):
     kind: ClassVar[str] = "new"
-    since: ClassVar[int] = 3
+    since: ClassVar[int] = 13
     name: str = ""
-    rest: Annotated[str, Since(5)] = ""
+    rest: Annotated[str, Since(15)] = ""
 
 
 def level(command: Any) -> int:
@@ -46,18 +56,23 @@ def level(command: Any) -> int:
 
 
 def test_a_command_needs_the_level_of_the_newest_thing_that_it_uses() -> None:
-    assert [level(c) for c in (Old("a"), Grown("a"), New("a"))] == [FIRST_LEVEL, FIRST_LEVEL, 3]
-    assert [level(c) for c in (Grown(ttl_ms=1), New(rest="x"))] == [4, 5]
+    assert [level(c) for c in (Old("a"), Grown("a"), New("a"))] == [OLDEST_LEVEL, OLDEST_LEVEL, 13]
+    assert [level(c) for c in (Grown(ttl_ms=1), New(rest="x"))] == [14, 15]
 
 
 def test_row_fields_in_a_command_raise_its_level() -> None:
-    assert level(Grown(row={"name": "a", "port": 1})) == FIRST_LEVEL
-    assert level(Grown(row={"zone": "a"})) == 4
-    assert level(Grown(rows=({"zone": "a"}, {"weight": 2}))) == 5
+    assert level(Grown(row={"name": "a", "port": 1})) == OLDEST_LEVEL
+    assert level(Grown(row={"zone": "a"})) == 14
+    assert level(Grown(rows=({"zone": "a"}, {"weight": 2}))) == 15
+
+
+def test_features_that_every_supported_node_has_are_not_checked() -> None:
+    assert all(level > OLDEST_LEVEL for newer in NEEDS.newer.values() for level in newer.values())
+    assert "catalog.register" not in NEEDS
 
 
 def test_older_versions_see_the_first_fields_of_a_row() -> None:
-    assert [width_at(Row, known) for known in (2, 3, 4, 5)] == [2, 2, 3, None]
+    assert [width_at(Row, known) for known in (12, 13, 14, 15)] == [2, 2, 3, None]
     assert width_at(None, 2) is None
 
 

@@ -10,6 +10,7 @@ import pytest
 from rostra import __version__
 from rostra.runtime.observability import conditions
 from rostra.server.node.feature_gate import ClusterLevel
+from rostra.server.state.federation.link import SetLink
 from rostra.server.state.membership.cluster import Bootstrap, RaiseLevel
 from rostra.server.state.store import Store
 from rostra.wire.codec import encode_value
@@ -79,6 +80,16 @@ async def test_server_below_the_feature_level_is_refused_with_advice() -> None:
         f" install {__version__} or a newer version"
         " on it"
     )
+
+
+def test_replicated_feature_waits_for_the_secondaries() -> None:
+    server = Server()
+    server.apply(RaiseLevel(LEVEL))
+    server.apply(SetLink("dc2", {"cluster_id": "other", "primary": "dc1", "level": LEVEL - 1}))
+    with pytest.raises(Conflict, match=f"the secondary datacenter dc2 is at {LEVEL - 1}"):
+        server.level.check_replicated("a field", LEVEL)
+    server.apply(SetLink("dc2", {"level": LEVEL}))
+    server.level.check_replicated("a field", LEVEL)
 
 
 HOLD = Hold(LEVEL - 1, "hold.hcl:1:1")
