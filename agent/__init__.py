@@ -18,6 +18,7 @@ telemetry/      metrics, traces and access logs
 http/           the HTTP server; `ui/` has the web UI's files
 api/            the routes of the HTTP API, listed in `routes.py`
 front/          the agent's side of a live migration from Consul
+migrations.py   updates the files that an earlier release has left
 wiring/         connects and starts all parts; `main.py` and `run.py` are the program around it
 doctor/         the tests of `rostra doctor`
 """

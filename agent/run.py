@@ -22,8 +22,8 @@ from rostra.agent.cluster.connection.server_process import ServerProcess
 from rostra.agent.cluster.membership.node_settings import data_dir, log_outputs, server_settings
 from rostra.agent.companion_units import HAND_BACK, has_agent_taken_over, note_server_unit, wait_for_units
 from rostra.agent.config import Config, ConfigErrors, load
-from rostra.agent.config.drain_default import record_default
 from rostra.agent.config.tolerated import record_tolerated
+from rostra.agent.migrations import make_private, migrate
 from rostra.agent.own_address import AddressWatch
 from rostra.agent.startup_checks import check_agent_data, check_bind, check_trust, lapse_message
 from rostra.runtime.concurrency.tasks import (
@@ -110,8 +110,6 @@ def main_server(argv: Sequence[str]) -> int:
         set_source(config.bind_addr)
         if not _join(config):
             return 0
-        if data_dir(config):  # before this process writes the traces of a newer release
-            record_default(config.data_dir, drains=config.drains_by_default)
         resume()
         watch = AddressWatch(config, partial(load, ["-server", *argv]))
         return run(ServerSettings.from_map(server_settings(config)), ready, None, watch.run)
@@ -140,10 +138,8 @@ def _run(config: Config, read: Callable[[Config | None], Config]) -> int:
             pid_file.write_text(f"{os.getpid()}\n")
         except OSError as e:
             raise BadRequest(f"cannot write the pid file {pid_file}: {e.strerror}; change it with -pid-file") from None
-    if data_dir(config):
-        from rostra.runtime.storage.data_directory import make_files_private
-
-        make_files_private(Path(config.data_dir), *filter(None, [pid_file]))
+        if lock is not None:
+            make_private(lock.path, pid_file)
     _raise_fd_limit()
     if not _join(config):
         if pid_file is not None:
@@ -176,11 +172,11 @@ def _lock(config: Config) -> DataDirectory | None:
     from rostra.runtime.storage.data_directory import DataDirectory, set_aside_unusable
 
     lock = DataDirectory.lock(config.data_dir, "agent.lock")
-    record_default(config.data_dir, drains=config.drains_by_default)
     _make_private(config)
     check_agent_data(config)
-    record_tolerated(config.data_dir, config.tolerated)
     set_aside_unusable(lock.path, of_server=False)
+    migrate(lock.path)
+    record_tolerated(config.data_dir, config.tolerated)  # last, because it marks the migrations as done
     return lock
 
 

@@ -19,7 +19,6 @@ from rostra.agent.config.protections import refuse_missing_protections
 from rostra.agent.config.rules import settle, settle_definitions
 from rostra.agent.config.secret_sources import resolve, resolve_blocks, resolve_headers
 from rostra.agent.config.tls import GRPC, HTTPS
-from rostra.agent.config.upgrade import upgrade_warnings
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import CHECK, SERVICE, WATCH
 from rostra.agent.definitions.values import SECRET_BLOCKS, SECRET_KEY, SWITCH, TEXT, TOKEN, Kind, update
@@ -250,7 +249,7 @@ class Loading(LoadState):
         items = [one for one in item if one is not None] if isinstance(item, list) else [item]
         if len(blocks := [one for one in items if isinstance(one, dict)]) == len(items):
             return blocks
-        self.malformed(where, key, f"must be a block, not {describe(item)}")
+        self.problem(where, key, f"must be a block, not {describe(item)}")
         return []
 
     def written(self, kind: Kind, item: object, where: str, key: str) -> object:
@@ -325,7 +324,6 @@ class Loading(LoadState):
             concerns=tuple(self.concerns),
             exposures=tuple(self.exposures),
             tolerated=tuple(self.tolerated),
-            upgrade_warnings=tuple(upgrade_warnings(self)),
             max_feature_level_where=self.origin("max_feature_level")[0],
             origins=tuple((SETTINGS[name].name, origin) for name, origin in self.origins.items() if name in SETTINGS),
             needs_restart=needs_restart,

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from rostra.agent.definitions.values import TOKEN, Kind
 from rostra.agent.settings.table import SETTINGS, Definition
-from rostra.agent.settings.tolerant import IGNORED_IF_MALFORMED, Unusable
+from rostra.agent.settings.tolerant import Unusable
 from rostra.agent.settings.writers import Writer
 
 _T = TypeVar("_T")
@@ -62,7 +62,6 @@ class LoadState:
         self.unused: dict[str, None] = {}  # for the one warning about harmless keys
         self.skipped_files: list[str] = []  # of configuration directories
         self.texts_with_repeats: dict[str, str] = {}  # by file name; a repeated key has replaced an earlier one
-        self.malformed_values: list[Problem] = []  # those that are ignored
         self.sources: dict[str, object] = {}
         self.writer: Writer | None = None  # secrets are read with this user's permissions, see `settings/writers.py`
         self.is_reload = False
@@ -136,18 +135,10 @@ class LoadState:
             shown = f'"{raw}"' if where.startswith("-") and not key and isinstance(raw, str) else describe(raw)
             if kind is TOKEN and type(raw) in (int, float):
                 shown = "a number"
-            self.malformed(where, key, f"must be {kind.expects}, not {shown}")
+            self.problem(where, key, f"must be {kind.expects}, not {shown}")
         except ValueError as e:
-            self.malformed(where, key, str(e))
+            self.problem(where, key, str(e))
         return BAD
-
-    def malformed(self, where: str, key: str, message: str) -> None:
-        """Report a value that cannot be read. It is an error, except for the keys in `settings/tolerant.py`."""
-        if (key or where) in IGNORED_IF_MALFORMED:
-            self.concern(where, key, f"{message}; it is ignored")
-            self.malformed_values.append(Problem(where, key, message))
-        else:
-            self.problem(where, key, message)
 
     def reject_setting(self, field_name: str, message: str) -> None:
         """Report a problem with a setting's value, at the position where it was set."""

@@ -1,8 +1,8 @@
 """Refuse a configuration that asks for a protection which the agent would not apply.
 
-The request may be in text that the loader does not use, in a malformed value, or in a key that Rostra does not
-support. Each is refused only if the agent would really be less protected. `tolerated.py` spares a node that
-already had the mistake before its upgrade.
+The request may be in text that the loader does not use, or in a key that Rostra does not support. Each is refused
+only if the agent would really be less protected. `tolerated.py` spares a node that already had the mistake
+before its upgrade.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from rostra.agent.config.ignored import IGNORED_BY_NAME
 from rostra.agent.config.problems import LoadState, Problem
 from rostra.agent.config.tolerated import refuse_if_new
-from rostra.agent.definitions.values import ANY_ADDRESS
 from rostra.agent.settings.table import SETTINGS
 from rostra.runtime.parsing import inputs
 
@@ -35,14 +34,6 @@ RESTRICTIONS = (
     "check_targets",
     "token_dirs",
 )
-#: What a server would do without the value of each key.
-_WITHOUT_ON_A_SERVER = {
-    "primary_datacenter": "this datacenter would have its own ACLs and intentions",
-    "autopilot.cleanup_dead_servers": "autopilot would remove failed servers",
-    "autopilot.min_quorum": "autopilot would remove failed servers without this limit",
-    "connect.enable_mesh_gateway_wan_federation": "links would bypass the mesh gateways",
-    "tls.internal_rpc": "its requirements would not apply",
-}
 #: The name of a file that was disabled on purpose, of a copy, or of a template.
 _SET_ASIDE = re.compile(
     r"(?i)\.(hcl|json)\s*\S|^readme"
@@ -52,7 +43,7 @@ _CHARS_MAX = 1 << 20
 
 
 def refuse_missing_protections(found: LoadState) -> None:
-    for problem in (*_in_unused_text(found), *_in_malformed_values(found), *_in_unsupported_keys(found)):
+    for problem in (*_in_unused_text(found), *_in_unsupported_keys(found)):
         refuse_if_new(found, *problem)
 
 
@@ -116,16 +107,6 @@ def _is_decided(found: LoadState, name: str, value: object) -> bool:
     if name == "http_block_endpoints":  # each item is a restriction of its own
         return isinstance(value, str) and value.startswith(tuple(found.values[name]))
     return name in found.origins or (name == "acl_enabled" and found.values[name])
-
-
-def _in_malformed_values(found: LoadState) -> Iterator[Problem]:
-    v = found.values
-    effects = dict(_WITHOUT_ON_A_SERVER) if v["server"] else {}
-    if v["bind_addr"] in ANY_ADDRESS and not v["join_addr"]:
-        effects |= dict.fromkeys(("serf_lan", "-serf-lan-bind"), "the join port would listen on all addresses")
-    for problem in found.malformed_values:
-        if effect := effects.get(problem.key or problem.where):
-            yield problem._replace(message=f"{problem.message}; without it, {effect}")
 
 
 def _in_unsupported_keys(found: LoadState) -> Iterator[Problem]:

@@ -16,7 +16,6 @@ from contextlib import suppress
 from functools import partial
 
 from rostra.agent.config.access import settle_access
-from rostra.agent.config.drain_default import drains_by_default
 from rostra.agent.config.node_name import default_node_name
 from rostra.agent.config.problems import BAD, LoadState
 from rostra.agent.config.reconnect import check_reconnect_timeouts
@@ -53,7 +52,6 @@ def settle(found: LoadState) -> None:
     _settle_federation(found)
     settle_access(found)
     _settle_rest(found)
-    _settle_drain_timeout(found)
     check_reconnect_timeouts(found)
     if found.values["node_networks"] and not found.problems:
         _check_own_network(found)
@@ -209,7 +207,7 @@ def _settle_tagged_addresses(found: LoadState) -> None:
     ):
         found.values["tagged_addresses"] = {}
         limits = f"{TAGGED_ADDRESSES_MAX} entries, with names and values of {TAGGED_CHARS_MAX} printable characters"
-        found.malformed(*found.origin("tagged_addresses"), f"may have at most {limits}")
+        found.concern(*found.origin("tagged_addresses"), f"may have at most {limits}; it is ignored")
 
 
 def _settle_joins(found: LoadState, name: str, sources_name: str) -> None:
@@ -230,7 +228,7 @@ def _settle_federation(found: LoadState) -> None:
     if not re.fullmatch(rf"[a-z0-9_-]{{0,{DATACENTER_CHARS_MAX}}}", v["primary_datacenter"]):
         v["primary_datacenter"] = ""
         rule = f"must be the name of a datacenter: only a-z, 0-9, - and _, {DATACENTER_CHARS_MAX} at most"
-        found.malformed(*found.origin("primary_datacenter"), rule)
+        found.reject_setting("primary_datacenter", rule)
     if not v["server"]:
         for name in ("retry_join_wan", "start_join_wan", "link_token", "primary_gateways", "links_through_gateways"):
             if name in found.origins:
@@ -369,14 +367,6 @@ def _settle_rest(found: LoadState) -> None:
     for name, value in v["http_response_headers"].items():
         if not _HEADER.fullmatch(f"{name}: {value}"):
             found.reject_setting("http_response_headers", f"{name!a} and its value are not a valid HTTP header")
-
-
-def _settle_drain_timeout(found: LoadState) -> None:
-    v = found.values
-    v["is_drain_timeout_set"] = "drain_timeout_s" in found.origins
-    v["drains_by_default"] = v["dev"] or not v["data_dir"] or drains_by_default(v["data_dir"])
-    if not v["is_drain_timeout_set"] and not v["drains_by_default"]:
-        v["drain_timeout_s"] = 0.0
 
 
 def _check_own_network(found: LoadState) -> None:

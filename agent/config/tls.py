@@ -111,7 +111,7 @@ def _settle_check_tls(found: LoadState) -> None:
     except (ValueError, OSError) as e:
         if found.had_check_tls:
             found.reject_setting("check_tls", str(e))
-        else:  # earlier releases started without reading these files
+        else:  # the files may appear later, and a reload then reads them
             found.concern(*found.origin("check_tls"), f"{e}; checks run without the agent's certificate and CAs")
 
 

@@ -34,7 +34,7 @@ from rostra.agent.envoy.supervision.short_drain import short_drain_of
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.xds import defaults, protos
 from rostra.agent.xds.abridged import abridged
-from rostra.agent.xds.bootstrap import CONNECTIONS_MAX, DELIVERS_BYTES, MEMORY_BYTES, MESH_ONLY, SHARES_PORTS
+from rostra.agent.xds.bootstrap import CONNECTIONS_MAX, DELIVERS_BYTES, MEMORY_BYTES, MESH_ONLY
 from rostra.agent.xds.filters import executable_memory
 from rostra.agent.xds.program import RESET_OBSTACLE, STARTED, SUCCESSOR
 from rostra.agent.xds.resources import dump
@@ -139,8 +139,7 @@ class Ads(Server):
         name = request.node.id
         clock = asyncio.get_running_loop().time
         if self._is_own:
-            shares_ports = SHARES_PORTS in request.node.metadata.fields
-            feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name, shares_ports=shares_ports)
+            feed = _feed_of(envoys, partial(envoys.served_by, name), is_delta, name=name)
             feed.gate = StartGate(feed.session, feed.rejections, SUCCESSOR in request.node.metadata.fields)
             obstacle = request.node.metadata.fields.get(RESET_OBSTACLE)
             feed.name = name
@@ -171,7 +170,7 @@ class Ads(Server):
         feed.version = f"{built.major_number}.{built.minor_number}.{built.patch}"
         has_reset_settings = (built.major_number, built.minor_number) >= defaults.RESET_RATE_SINCE
         feed.allows_resets = has_reset_settings and MESH_ONLY in request.node.metadata.fields
-        feed.keeps_earlier_listeners = DELIVERS_BYTES not in request.node.metadata.fields
+        feed.is_outdated = DELIVERS_BYTES not in request.node.metadata.fields
 
         async def send(update: Update) -> None:
             await stream.send_message(protos.response(update, is_delta))
@@ -328,7 +327,6 @@ def _feed_of(
     *,
     by_hand: bool = False,
     name: str = "",
-    shares_ports: bool = False,
 ) -> Feed:
     is_shared = envoys.is_shared(name)
 
@@ -348,11 +346,10 @@ def _feed_of(
             flow_log,
             records,
             address,
-            shares_ports,
+            not by_hand,
             connections,
             unknown_keys_log=f"../{name}.unknown_keys" if name in envoys.reporting_keys else "",
             allows_resets=weak_feed.allows_resets,
-            keeps_earlier_listeners=weak_feed.keeps_earlier_listeners,
             connections_max=weak_feed.connections_max,
         )
 

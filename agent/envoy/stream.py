@@ -142,8 +142,8 @@ class Feed:
     is_sandboxed: bool = False
     #: True if the Envoy has no outside clients, and has settings for its limit on the rate of stream resets.
     allows_resets: bool = False
-    #: True if a release before 0.7.0 has written the Envoy's bootstrap configuration.
-    keeps_earlier_listeners: bool = False
+    #: True if the Envoy's bootstrap configuration lacks the runtime flags. It is served all the same.
+    is_outdated: bool = False
     #: None if the Envoy resolves host names itself.
     host_names: HostNames | None = None
     role_of: Callable[[str], Role] = field(default=lambda proxy_id: Role.SERVES)

@@ -265,7 +265,7 @@ class Lines:
 
 
 def _record(line: bytes) -> Mapping[str, object]:
-    """Decode a line. An Envoy that an earlier release has configured writes only the fields. Raises ValueError."""
+    """Decode a line. One that is no JSON object has only the fields. Raises ValueError."""
     text = line.decode("latin-1")
     try:
         return json.loads(text) if text.startswith("{") else {"line": text}

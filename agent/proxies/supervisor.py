@@ -355,5 +355,5 @@ async def _fetch(directory: Path) -> list[tuple[str, str, str, bool]]:
                 return [tuple(row[:4]) for row in json.loads(await reader.readline())]
     except TimeoutError:
         return [_SILENT]
-    except (OSError, ValueError):  # the unit is restarting, or runs an earlier release
+    except (OSError, ValueError):  # the unit is restarting
         return []

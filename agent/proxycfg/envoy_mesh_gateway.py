@@ -54,5 +54,4 @@ class EnvoyMeshGateway(EnvoyProxy):
         if name := next((one.service for one in destinations if one.stale), ""):
             problems += (f"CloseStaleConnections of {name} has no effect in Envoy: let the agent run this gateway",)
         traffic = Traffic(self.row.kind, own, problems=tuple(map(Problem, problems)), mesh_gateway=gateway.snapshot)
-        traffic = traffic._replace(setting=Setting(keeps_earlier_listeners=self.setting.keeps_earlier_listeners))
         return Resolved(gateway.config, [], True, traffic)

@@ -30,7 +30,7 @@ SERVICE_BYTES_MAX = RPC_FRAME_BYTES_MAX // 2
 CHECK_BYTES_MAX = RPC_FRAME_BYTES_MAX // 4
 #: The service through which servers are discovered. The leader registers it.
 SERVERS_SERVICE = "consul"
-#: Put before the reserved ID of a check that an earlier release accepted.
+#: Put before the reserved ID of a check in a file.
 RENAMED = "renamed:"
 _SERVICE_ITEMS_MAX = ITEMS_MAX - CHECKS_AT_ONCE * len(CheckRow._fields) - len(Register.__struct_fields__)
 
@@ -38,7 +38,7 @@ _SERVICE_ITEMS_MAX = ITEMS_MAX - CHECKS_AT_ONCE * len(CheckRow._fields) - len(Re
 def service_fields(row: ServiceRow) -> dict[str, object]:
     """Return the fields of a service that a Register command carries. The servers fill in the rest.
 
-    Newer fields are left out while they are empty, so that older servers accept the command.
+    Newer fields are left out while they are empty, so that the command needs no higher feature level.
     """
     left_out = ("node", "create_index", "modify_index")
     newer = newer_fields(ServiceRow)
@@ -70,7 +70,7 @@ def in_commands(checks: Iterable[CheckRow]) -> Iterator[tuple[CheckRow, ...]]:
 def refuse_reserved(service_id: str, checks: Iterable[CheckSpec], *, is_server: bool, from_file: bool = False) -> None:
     """Raise BadRequest for a service or check ID that is reserved for the servers or for the agent itself.
 
-    With `from_file`, the agent's reserved check IDs are allowed, because earlier releases accepted them. The function
+    With `from_file`, the agent's reserved check IDs are allowed, because Consul accepts them. The function
     `renamed` gives such checks another ID.
     """
     if is_server and service_id.lower() == SERVERS_SERVICE:

@@ -74,7 +74,6 @@ from rostra.runtime.concurrency.tasks import Tasks, finish_all
 from rostra.runtime.network.targets import ANYWHERE, Targets
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
-from rostra.server.state.discovery.catalog import is_reserved
 from rostra.server.state.engine.rows import (
     NODE_MAINTENANCE,
     PROXY_PROBLEM,
@@ -174,7 +173,6 @@ class LocalAgent:
             self._restore("service", kept, self._restore_service)
         for kept in await self._store.load_checks():
             self._restore("check", kept, self._restore_check)
-        await self._store.rename_files()
         self._tasks.supervise("reap critical services", self._reap)
         self._tasks.supervise("repeat failed checks", self._repeat_failed_checks)
         self._tasks.supervise("store local changes", self._store.keep_retrying)
@@ -796,7 +794,7 @@ class LocalAgent:
     def _restore_service(self, kept: Json) -> None:
         row = read_kept(ServiceRow, kept["service"])._replace(node=self.node)
         service = LocalService(row, kept.get("token", ""), kept.get("sidecar_of", ""), is_new=False)
-        specs = [_renamed(read_kept(CheckSpec, one)) for one in kept.get("checks", ())]
+        specs = [read_kept(CheckSpec, one) for one in kept.get("checks", ())]
         specs = [follow_listener(spec, row, self.bind_address) for spec in specs]
         service.saved_checks = frozenset(spec.id for spec in specs)
         refuse_reserved(row.id, specs, is_server=self.is_server)
@@ -812,10 +810,7 @@ class LocalAgent:
             if row.id not in self.checks:  # its service may have registered a damaged check again
                 self._runner.add(LocalCheck(row, token=kept.get("token", "")))
         else:
-            spec = _renamed(read_kept(CheckSpec, stored))
-            self._runner.put(spec, from_file=0)
-            if is_reserved(stored["id"]):
-                self._store.misnamed.append((stored["id"], spec))
+            self._runner.put(read_kept(CheckSpec, stored), from_file=0)
 
     def limit(self, targets: Targets) -> None:
         """Restrict the networks that proxies (immediately) and checks (from their next run) may connect to."""

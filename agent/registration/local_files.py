@@ -214,7 +214,7 @@ class Files:
 
     def _path(self, kind: str, name: str) -> str:
         assert self._directory is not None
-        return _path(self._directory, kind, name)
+        return path_of(self._directory, kind, name)
 
     async def _run(self, work: Callable[..., T], *args: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work, *args)
@@ -321,7 +321,7 @@ class Files:
 def is_kept(directory: Path, kind: str, name: str) -> bool:
     """Return whether this data directory has such a file. An inaccessible file counts as missing."""
     try:
-        return Path(_path(directory, kind, name)).exists()
+        return Path(path_of(directory, kind, name)).exists()
     except OSError:
         return False
 
@@ -345,7 +345,7 @@ def _scalar_fields(kind: type) -> dict[str, tuple[type, ...]]:
     return {name: accepted[hint] for name, hint in get_type_hints(kind).items() if hint in accepted}
 
 
-def _path(directory: Path, kind: str, name: str) -> str:
+def path_of(directory: Path, kind: str, name: str) -> str:
     return f"{directory}/{kind}/{hashlib.sha256(name.encode()).hexdigest()}.json"
 
 

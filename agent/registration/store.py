@@ -14,17 +14,13 @@ from rostra.agent.registration.last_run import Gap
 from rostra.agent.registration.local_files import STATES, Files, validate_kept
 from rostra.agent.registration.registered import LocalService
 from rostra.mesh.fields import Json
-from rostra.runtime.observability import log as _log
 from rostra.runtime.storage.data_files import SET_ASIDE_SUFFIX
 from rostra.server.state.engine.normalize import STATUSES
 from rostra.server.state.engine.rows import CheckRow, ServiceRow
 from rostra.wire.errors import Internal
 
-log = _log.get("agent.local")
-
-#: Marks a check file whose service may be registered later, from a configuration file. Earlier releases dropped such
-#: checks but left their files, and those files must not put a service back into maintenance.
-_WAITS = "waits_for_service"
+#: In every check file. Without it, 0.7.0 would drop a check whose service is registered later, from a file.
+WAITS = "waits_for_service"
 
 
 class RegistrationStore(Files):
@@ -39,7 +35,6 @@ class RegistrationStore(Files):
         self.orphans: dict[str, dict[str, Json]] = {}
         #: Applies to the checks that start before `end_gap` is called.
         self.gap = Gap.RESTART
-        self.misnamed: list[tuple[str, CheckSpec]] = []  # (reserved ID that its file still has, the renamed check)
 
     async def load_states(self) -> None:
         self.states = {kept["id"]: kept for kept in await self.load(STATES, _validate_state)}
@@ -78,11 +73,9 @@ class RegistrationStore(Files):
     def add_orphan(self, service_id: str, stored: Json, kept: Json) -> None:
         """Keep a check that was loaded from disk until its service is registered.
 
-        `stored` is the check, and `kept` is the whole contents of its file. A file that an earlier release wrote lacks
-        the key `_WAITS`, and its check is ignored.
+        `stored` is the check, and `kept` is the whole contents of its file.
         """
-        if kept.get(_WAITS):
-            self.orphans.setdefault(service_id, {})[stored["id"]] = kept
+        self.orphans.setdefault(service_id, {})[stored["id"]] = kept
 
     async def remove_orphans(self, registered: Container[str]) -> None:
         """Delete the files of the stored checks whose service was never registered, except for the check IDs in
@@ -120,25 +113,11 @@ class RegistrationStore(Files):
         service.saved_checks = frozenset(spec.id for spec in specs)
 
     async def save_check(self, check_id: str, **content: object) -> None:
-        await self.save("checks", check_id, {**content, _WAITS: True})
+        await self.save("checks", check_id, {**content, WAITS: True})
 
     async def save_critical_check(self, check_id: str, **content: object) -> None:
         """Store a check that takes an instance out of service, now or when the disk allows it."""
-        await self.save_or_retry("checks", check_id, {**content, _WAITS: True}, fails_closed=True)
-
-    async def rename_files(self) -> None:
-        """Store the checks that were renamed because of a reserved ID under their new IDs, and delete their old files.
-
-        Otherwise deregistering such a check would leave its file behind, and a maintenance check could overwrite the
-        file.
-        """
-        while self.misnamed:
-            stored_id, spec = self.misnamed.pop()
-            try:
-                await self.save_check(spec.id, spec=spec)
-                await self.remove(("checks", stored_id), (STATES, stored_id))
-            except Internal as error:
-                log.err("cannot store a renamed check", check=spec.id, error=error.message)
+        await self.save_or_retry("checks", check_id, {**content, WAITS: True}, fails_closed=True)
 
 
 def _validate_state(kept: Json) -> None:

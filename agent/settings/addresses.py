@@ -11,7 +11,7 @@ from typing import Any
 
 from rostra.agent.definitions import values
 from rostra.agent.definitions.values import TEXTS, Kind
-from rostra.agent.settings.tolerant import Unusable
+from rostra.agent.settings.tolerant import Unusable, tolerant
 
 
 def expand_address(text: str, *, only_one: bool = False) -> str:
@@ -54,7 +54,7 @@ def _templated(kind: Kind, *, only_one: bool = False) -> Kind:
 def _with_fallback(kind: Kind, replacement: object, consequence: str) -> Kind:
     """Wrap a parser so that a template that fails gives `replacement` and a warning, instead of an error.
 
-    Earlier releases started with any template in these settings, and an upgrade must not stop the agent from starting.
+    Consul may be able to evaluate a template that Rostra cannot.
     """
 
     def read(value: Any) -> object:
@@ -79,7 +79,7 @@ def advertised(version: int = 0) -> Kind:
             raise ValueError(f"{address} is not an IPv{version} address")
         return address
 
-    return ADDRESS._replace(read=read, parse=read)
+    return tolerant(ADDRESS._replace(read=read, parse=read), "", "it is ignored")
 
 
 def list_of(read_one: Callable[[str], Iterable[object]]) -> Kind:

@@ -71,6 +71,8 @@ _SINK = tolerant(
 )
 _METRICS_PREFIX = tolerant(shaped(TEXT, r"|[A-Za-z_][\w.-]*", "consul"), "consul", "the default applies")
 _RECURSOR_STRATEGY = tolerant(one_of("sequential", "random"), "sequential", "the default applies")
+_STALE_S_MAX = 87600 * 3600.0
+_WAN_JOINS = tolerant(RETRY_JOINS, (), "it is ignored")
 _FACILITY = tolerant(
     shaped(TEXT._replace(read=lambda value: TEXT.read(value).upper()), _FACILITIES, "LOCAL0 or DAEMON"),
     "LOCAL0",
@@ -248,7 +250,7 @@ class Config:
         "Cipher suites allowed with TLS 1.2: IANA names, separated by commas.")
     https_handshake_s: float = setting(10.0, duration_up_to(3600, 10), "limits.https_handshake_timeout", "",
         "How long a TLS handshake on the HTTPS port may take.")
-    # gRPC falls back on the certificate and version of tls.https, which configurations of earlier releases rely on.
+    # gRPC falls back on the certificate and version of tls.https.
     grpc_cert_file: str = reloadable("", TEXT, "tls.grpc.cert_file", "", "Certificate for ports.grpc_tls.",
         inherits="tls.defaults.cert_file cert_file tls.https.cert_file")
     grpc_key_file: str = reloadable("", TEXT, "tls.grpc.key_file", "", "Private key of the gRPC certificate.",
@@ -307,11 +309,12 @@ class Config:
         "Scales the election timeouts.")
 
     # Other datacenters
-    retry_join_wan: tuple[str, ...] = setting((), RETRY_JOINS, "retry_join_wan", "retry-join-wan",
+    retry_join_wan: tuple[str, ...] = setting((), _WAN_JOINS, "retry_join_wan", "retry-join-wan",
         "On a server: a server of another datacenter to link with, in any form of -retry-join. Repeatable.")
-    start_join_wan: tuple[str, ...] = setting((), START_JOINS, "start_join_wan", "join-wan",
+    start_join_wan: tuple[str, ...] = setting((), tolerant(START_JOINS, (), "it is ignored"),
+        "start_join_wan", "join-wan",
         "Like -retry-join-wan, for addresses only. The agent keeps running if none responds. Repeatable.")
-    primary_gateways: tuple[str, ...] = setting((), RETRY_JOINS, "primary_gateways", "primary-gateway",
+    primary_gateways: tuple[str, ...] = setting((), _WAN_JOINS, "primary_gateways", "primary-gateway",
         "On a server: HOST:PORT of a mesh gateway of the primary. It is added to -retry-join-wan. Repeatable.")
     links_through_gateways: bool = setting(False, QUOTABLE_SWITCH, "connect.enable_mesh_gateway_wan_federation", "",
         "On a server: links to other datacenters use only mesh gateways, instead of trying the servers first.")
@@ -404,7 +407,8 @@ class Config:
         "TTL of service answers, by name or prefix*.")
     dns_allow_stale: bool = setting(True, QUOTABLE_SWITCH, "dns_config.allow_stale", "",
         "Let DNS answer from the last known data while no server is reachable.")
-    dns_max_stale_s: float = setting(87600 * 3600.0, DURATION, "dns_config.max_stale", "",
+    dns_max_stale_s: float = setting(_STALE_S_MAX, duration_up_to(float("inf"), _STALE_S_MAX, may_be_zero=True),
+        "dns_config.max_stale", "",
         "Maximum age of the data that DNS answers from.")
     dns_only_passing: bool = reloadable(False, SWITCH, "dns_config.only_passing", "",
         "Leave instances with warnings out of DNS.")
@@ -565,9 +569,6 @@ class Config:
     trust_domain: str = ""
     #: The settings, such as `http_addrs`, whose `::` stands for `0.0.0.0` too.
     implied_ipv4: tuple[str, ...] = ()
-    #: False on a host whose default of `proxy.drain_timeout` is 0s: see `agent/config/drain_default.py`.
-    drains_by_default: bool = True
-    is_drain_timeout_set: bool = False
     warnings: tuple[str, ...] = ()
     #: Those of the warnings that `rostra doctor` repeats.
     concerns: tuple[str, ...] = ()
@@ -575,8 +576,6 @@ class Config:
     exposures: tuple[str, ...] = ()
     #: The keys of the exposures that only an upgraded node may have: see `agent/config/tolerated.py`.
     tolerated: tuple[str, ...] = ()
-    #: Further warnings, which only `rostra validate` prints: see `agent/config/upgrade.py`.
-    upgrade_warnings: tuple[str, ...] = field(default=(), compare=False)
     #: The position in a file, or the flag, that sets `max_feature_level`.
     max_feature_level_where: str = field(default="", compare=False)
     #: By a setting's key: the position in a file, or the flag, that sets it, and the key as it is written there.

@@ -1,11 +1,7 @@
-"""Lenient value parsers (`Kind`) for settings that an earlier release accepted with any value.
+"""Lenient value parsers (`Kind`) for settings whose usual parser is stricter than Consul.
 
 If Consul accepts a value that Rostra cannot use, the agent must still start. These parsers then raise `Unusable` with a
 replacement value, which is never less secure than the configured value. The loader uses the replacement and warns.
-
-Earlier releases also accepted any value for the keys that they ignored. A malformed value of such a key is ignored with
-a warning, unless the key affects security: the TLS settings of a port, `serf_lan_allowed_cidrs`, `acl_datacenter`,
-`connect.enabled` and `peering.enabled`.
 """
 
 from __future__ import annotations
@@ -16,25 +12,6 @@ from typing import Any, TypeVar
 from rostra.agent.definitions.values import DURATION, PORT, SWITCH, TEXT, TEXTS, WHOLE, Kind, shaped
 
 _T = TypeVar("_T")
-#: The keys, blocks and flags whose malformed value is ignored with a warning.
-IGNORED_IF_MALFORMED = frozenset(
-    """
-    acl.tokens.agent_master acl.tokens.agent_recovery acl_agent_master_token
-    advertise_addr_ipv4 advertise_addr_ipv6 advertise_addr_wan advertise_addr_wan_ipv4 advertise_addr_wan_ipv6
-    skip_leave_on_interrupt tagged_addresses -advertise-wan
-    auto_encrypt auto_encrypt.allow_tls auto_encrypt.dns_san auto_encrypt.ip_san auto_encrypt.tls auto_reload_config
-    autopilot.cleanup_dead_servers autopilot.last_contact_threshold autopilot.max_trailing_logs autopilot.min_quorum
-    autopilot.server_stabilization_time enable_agent_tls_for_checks enable_syslog
-    limits.https_handshake_timeout log_file log_rotate_bytes log_rotate_duration log_rotate_max_files
-    ports.expose_max_port ports.expose_min_port primary_datacenter serf_lan syslog_facility
-    tls.internal_rpc tls.internal_rpc.ca_file tls.internal_rpc.ca_path tls.internal_rpc.cert_file
-    tls.internal_rpc.key_file -log-rotate-bytes -log-rotate-duration -log-rotate-max-files -serf-lan-bind
-    acl.tokens.replication acl_replication_token ports.serf_wan retry_interval_wan translate_wan_addrs
-    retry_join_wan start_join_wan -join-wan -retry-join-wan -retry-interval-wan -serf-wan-port
-    dns_config.allow_stale dns_config.max_stale reconnect_timeout advertise_reconnect_timeout
-    primary_gateways connect.enable_mesh_gateway_wan_federation -primary-gateway
-    """.split()  # noqa: SIM905
-)
 
 
 class Unusable(Exception):

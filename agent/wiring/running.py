@@ -32,7 +32,6 @@ from rostra.agent.cluster.membership.join import AgentInfo, JoinListener, Server
 from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.cluster.sites.wan_join import ConfiguredLinks
 from rostra.agent.config import Config
-from rostra.agent.config.drain_default import UNRECORDED_VERSION, record_default
 from rostra.agent.config.reconnect import SHORT_TIMEOUT_REMEDY, short_timeout
 from rostra.agent.config.tls import HTTPS
 from rostra.agent.context import Agent
@@ -66,7 +65,6 @@ from rostra.runtime.observability.metrics import Metrics
 from rostra.runtime.process import stored_sockets, systemd, tuning
 from rostra.runtime.tls.node_role import server_key_hash
 from rostra.wire.errors import Conflict
-from rostra.wire.feature_level import PREVIOUS_VERSION_FIELD
 
 #: How long DNS queries that arrived during a restart wait for a server.
 AWAITED_S = 3.0
@@ -126,7 +124,6 @@ class RunningAgent:
         self.departure.holders_may_wait_s = http.lock_clients.holders_may_wait_s
         if not config.dev:
             await open_join_port(node, lifetime, link, known)
-        link.on_connected.append(partial(_restore_drain_default, link, agent))
         connection.start(agent.tokens)
         self._tasks.start("learn the start index", agent.start_index.learn(link))
         await self._start_local_state(agent.local, reload)
@@ -225,15 +222,6 @@ class RunningAgent:
         self._tasks.supervise("tell systemd", systemd.run_watchdog)
         self._tasks.supervise("garbage collection", tuning.collect_periodically)
         self._tasks.supervise("leak collection", partial(tuning.collect_leaks, agent.results.size_in_rows))
-
-
-def _restore_drain_default(link: ServerLink, agent: Agent) -> None:
-    """Recognize a client that has run the release which drains, but has no trace of that in its data directory."""
-    config = agent.config
-    if not config.drains_by_default and link.server_hello.get(PREVIOUS_VERSION_FIELD) == UNRECORDED_VERSION:
-        record_default(config.data_dir, drains=True)
-        if not config.is_drain_timeout_set:
-            agent.local.drain_timeout_s = Config().drain_timeout_s
 
 
 class Connection:

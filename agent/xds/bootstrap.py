@@ -18,12 +18,11 @@ from rostra.mesh.proxy_config import PAGE
 from rostra.wire.values.address import is_address
 
 _STATS = {"exclusion_list": {"patterns": [{"contains": part} for part in repeats.STATS]}}
-#: A node metadata key. An Envoy from an earlier release lacks it, and would reject a change of its socket options.
+#: A node metadata key of every Envoy that the agent runs. Only 0.7.0 reads it, after a rollback.
 SHARES_PORTS = "rostra_shares_ports"
-#: A node metadata key: the Envoy is no ingress or API gateway, and does not limit cancelled streams. An Envoy from an
-#: earlier release lacks it, so that an upgrade of the agent does not replace all of its HTTP listeners.
+#: A node metadata key: the Envoy is no ingress or API gateway, and does not limit cancelled streams.
 MESH_ONLY = "rostra_mesh_only"
-#: A node metadata key: the Envoy has `RUNTIME_FLAGS`. One from an earlier release lacks it, and keeps its listeners.
+#: A node metadata key: the Envoy has `RUNTIME_FLAGS`. One that lacks it is reported as outdated.
 DELIVERS_BYTES = "rostra_delivers_bytes"
 #: Node metadata keys: the capacity of an Envoy that the agent runs.
 CONNECTIONS_MAX = "rostra_connections_max"

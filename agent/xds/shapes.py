@@ -191,8 +191,7 @@ class Compiled:
         self.addresses.add((at.path, 0) if at.path else (where["socket_address"]["address"], at.port))
         # With reuse_port, each worker has its own socket, and any two Envoys could share a port unnoticed.
         body = {"address": where, "enable_reuse_port": False, "filter_chains": chains}
-        if not self.own.setting.keeps_earlier_listeners:
-            body["max_connections_to_accept_per_socket_event"] = defaults.ACCEPTS_PER_TURN
+        body["max_connections_to_accept_per_socket_event"] = defaults.ACCEPTS_PER_TURN
         return self.add(LISTENERS, f"{name}:{at.path or f'{at.host}:{at.port}'}", body | some(**more))
 
     def movable(self, at: Address) -> Json:

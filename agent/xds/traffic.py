@@ -189,8 +189,6 @@ class Setting(NamedTuple):
     unknown_keys_log: str = ""
     #: Whether the listeners for the mesh and for local applications let a client cancel streams at any rate.
     allows_resets: bool = False
-    #: Whether a release before 0.7.0 has started the Envoy. Its TCP listeners stay as they are until it is reloaded.
-    keeps_earlier_listeners: bool = False
     #: How many connections the Envoy accepts, or 0 if that is unknown.
     connections_max: int = 0
 

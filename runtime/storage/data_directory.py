@@ -198,18 +198,6 @@ def remove_group_access(root: Path) -> bool:
     return True
 
 
-def make_files_private(root: Path, *more: Path) -> None:
-    """Close the files to others that earlier releases, or a shell's redirection, create with mode 0644.
-
-    Those of `more` are closed too, if they are in `root`.
-    """
-    for path in (*(root / name for name in ("node-id", "server/socket", "agent.log", "agent.pid")), *more):
-        with suppress(OSError):
-            mode = path.lstat().st_mode
-            if stat.S_ISREG(mode) and mode & stat.S_IROTH and path.resolve().is_relative_to(root.resolve()):
-                path.chmod(stat.S_IMODE(mode) & ~0o077)
-
-
 def set_aside_unusable(root: Path, *, of_server: bool) -> None:
     """Set aside the expendable files that have the wrong type or permissions. Their readers judge the content.
 

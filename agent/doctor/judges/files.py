@@ -46,13 +46,6 @@ _TOKEN_SECRETS = {
 }
 
 
-_DRAIN_PROXIES = (
-    "this host was upgraded from a release without draining, so deregistering a sidecar or gateway closes its"
-    ' connections at once. Set `proxy { drain_timeout = "30s" }` (Ansible: in rostra_config) and reload the agent,'
-    ' or set "0s" to keep that'
-)
-
-
 def settings_notes(facts: Facts) -> Sequence[str]:
     config = facts.config
     if config is None:
@@ -60,8 +53,6 @@ def settings_notes(facts: Facts) -> Sequence[str]:
     notes = [concern for concern in config.concerns if concern not in config.exposures]
     if config.server and config.acl_enabled:
         notes.append(_TOKEN_SECRETS[config.acl_token_secrets])
-    if not config.drains_by_default and not config.is_drain_timeout_set:
-        notes.append(_DRAIN_PROXIES)
     if config.max_feature_level and not config.server:  # a server reports its own as a condition
         notes.append(
             f"{config.hold} holds only this client's files, not the"

@@ -156,7 +156,7 @@ def parse_stats(page: bytes) -> dict[tuple[str, ...], _Counts]:
 def _rows(tallies: dict[_Leg, CanaryCounter]) -> list[tuple[str, str, str, list[int]]]:
     """Return the report's rows: totals and forbidden requests by subset and Envoy, then failures and denials by caller.
 
-    The kinds of rows differ in their number of counters. Agents of earlier releases send and read only some kinds.
+    The kinds of rows differ in their number of counters.
     """
     sums: dict[tuple[str, str, str], _Counts] = {}
     callers: dict[tuple[str, str, str], _Counts] = {}
@@ -178,7 +178,7 @@ async def _is_denied_at(home: Datacenter, source: str, destination: str, datacen
     servers do not answer, the failures count, which errs on the side of a rollback.
     """
     if datacenter == home.datacenter:
-        with suppress(Denied, BadRequest):  # an older server lacks `IntentionsOfCaller`
+        with suppress(Denied, BadRequest):  # a server of level 11 lacks `IntentionsOfCaller`
             return await _is_denied(home, HERE, source, destination, token)
         return False
     with suppress(RostraError, TimeoutError):

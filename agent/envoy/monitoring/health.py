@@ -54,10 +54,6 @@ _UNRESPONSIVE = Problem(
     " shows the state T. Otherwise kill it, and start it again unless the agent or rostra-proxies runs it",
     REFUSES_SOME,
 )
-_EARLIER_ENVOY = (
-    "its Envoy was started by a release before 0.7.0, so it can lose the last bytes of a TCP connection, and tries to"
-    " connect for minutes. Reload rostra-proxies, or restart an Envoy that you start with a new bootstrap configuration"
-)
 
 log = _log.get("agent.envoy")
 
@@ -127,8 +123,6 @@ def _notes(envoys: Envoys, row: ServiceRow, problems: list[Problem]) -> list[str
         notes.append(_PAUSED.text)
     if feed and feed.short_drain and Problem(str(feed.short_drain)) not in problems:
         notes.append(str(feed.short_drain))
-    if feed and feed.keeps_earlier_listeners:
-        notes.append(_EARLIER_ENVOY)
     return notes
 
 

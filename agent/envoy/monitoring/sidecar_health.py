@@ -23,6 +23,7 @@ from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
 from rostra.runtime.tls.validity import CLOCK_REMEDY
 from rostra.wire.errors import Timeout
+from rostra.wire.values.text import first_lines
 
 POLL_S = 1.0
 #: The number of consecutive polls after which a refusal makes the sidecar critical.
@@ -37,6 +38,9 @@ _ESSENTIAL = {
 }
 #: Patterns in the `config_dump` of those resources that a closed fallback lacks.
 _NOT_CLOSED = {LISTENERS: "stat_prefix", ROUTES: "local_app", CLUSTERS: "load_assignment|eds_config"}
+OUTDATED_PART = "outdated Envoys"
+_OUTDATED_REMEDY = "Reload rostra-proxies, or restart an Envoy that you start with a new bootstrap configuration."
+_OUTDATED_SHOWN_MAX = 5
 LEAF_PART = "leaf certificates"
 OFFLINE_REMEDY = "Bring the servers back: only they can renew a leaf. If this host's clock is wrong, correct it."
 
@@ -54,6 +58,7 @@ async def report_refusing_sidecars(envoys: Envoys) -> None:
     polls: dict[str, int] = {}
     while True:
         await next_tick(POLL_S)
+        _report_outdated(envoys)
         undecided = _awaiting_envoy(envoys)
         failures = await extensions.poll()
         envoys.extension_problems = {key: [one.problem for one in found] for key, found in failures.items()}
@@ -73,6 +78,19 @@ async def report_refusing_sidecars(envoys: Envoys) -> None:
                 log.warn("sidecar refuses all calls", proxy=proxy_id, cause=refusal.cause)
             if polls[proxy_id] >= refusal.polls_min:
                 envoys.local.report_refusal(proxy_id, refusal.cause)
+
+
+def _report_outdated(envoys: Envoys) -> None:
+    """Report the proxies whose newest Envoy has outlived an upgrade from a release before 0.7.0."""
+    newest = {proxy_id: feed for feed in envoys.feeds for proxy_id in feed.proxies}
+    if outdated := sorted(proxy_id for proxy_id, feed in newest.items() if feed.is_outdated):
+        problem = (
+            "an Envoy with a bootstrap configuration from before Rostra 0.7.0 can lose the last bytes of a TCP"
+            f" connection: {', '.join(first_lines(outdated, _OUTDATED_SHOWN_MAX))}"
+        )
+        conditions.report(OUTDATED_PART, problem, _OUTDATED_REMEDY, is_critical=True)
+    else:
+        conditions.clear(OUTDATED_PART)
 
 
 def _awaiting_envoy(envoys: Envoys) -> set[str]:

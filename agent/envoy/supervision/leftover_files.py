@@ -1,7 +1,7 @@
 """Remove the directory, FIFOs and sockets of each Envoy that has ended.
 
 The agent and the proxies' unit both create these files, and either may stop first. So this compares the directory with
-the Envoys that exist, which also covers crashes and earlier releases.
+the Envoys that exist, which also covers crashes.
 """
 
 from __future__ import annotations

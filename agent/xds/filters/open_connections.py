@@ -85,7 +85,7 @@ def protections_of(extensions: Iterable[Extension], direction: str, is_http: boo
     for one in _applying(extensions, direction):
         if server := one.authorizer:
             if is_http or server.protocol == "grpc":
-                host = server.host.replace("localhost", "127.0.0.1")  # as in the marks of earlier releases
+                host = server.host.replace("localhost", "127.0.0.1")  # as in the marks of running Envoys
                 found.append(_digest(server.service.lower(), host, server.port, server.path_prefix))
         elif one.is_required and is_http:
             found.append(_digest(one.arguments["Script"]))
@@ -132,7 +132,7 @@ def _reporting(
     fields = {"chain": chain.encode()} | _COMMON | (_INBOUND if destination else _OUTBOUND)
     if destination and is_http and not any(map(_may_rewrite, _applying(extensions, direction))):
         fields |= _REQUEST
-    if not is_http and not own.setting.keeps_earlier_listeners:
+    if not is_http:
         fields |= _DIALED
     if found := switchover.of_filter_chain(own, traffic, listener["name"], config["stat_prefix"], is_http):
         compiled.switchovers[chain_id] = found

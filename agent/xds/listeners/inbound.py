@@ -82,9 +82,8 @@ def filters(compiled: Compiled, inbound: Inbound, name: str, action: Json, attem
         **attempts or {},
         **flows.of_connections(compiled.own, inbound.service),
     )
-    if not compiled.own.setting.keeps_earlier_listeners:
-        # Stop reading until the application is connected. Envoy would drop what it has read if it met a reset.
-        relay["typed_config"]["max_early_data_bytes"] = 0
+    # Stop reading until the application is connected. Envoy would drop what it has read if it met a reset.
+    relay["typed_config"]["max_early_data_bytes"] = 0
     intentions = open_connections.discovered(compiled, name, rbac.of_connections(compiled.own, inbound))
     compiled.sources[EXTENSIONS, intentions["name"]] = f"service-intentions/{inbound.service}"
     return [intentions, *limited, relay]

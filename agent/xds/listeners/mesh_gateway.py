@@ -24,8 +24,6 @@ from rostra.wire.conventions.link_routing import LINK_REQUEST_NAME, LINK_SUFFIX
 from rostra.wire.values.durations import MILLISECOND
 
 _SERVERS = "servers"
-#: For an Envoy that keeps the listeners of 0.6.0.
-_EARLIER_ATTEMPTS: Json = {"max_connect_attempts": 4}
 
 #: Pairs of a server name, or of a site's trust domain, and a cluster.
 _Chains = tuple[tuple[str, str], ...]
@@ -54,7 +52,7 @@ def parts(gateway: GatewaySnapshot) -> Iterator[tuple[str, Callable[..., object]
 
 
 def _add_cluster(compiled: Compiled, name: str, endpoints: tuple[Endpoint, ...], timeout_ms: int) -> None:
-    plan = attempts.of_gateway(compiled.own)
+    plan = attempts.WITHIN_SITE
     settings = plan.of_cluster(timeout_ms * MILLISECOND, is_default=False) | {"lb_policy": "ROUND_ROBIN"}
     settings |= remote.KEEPALIVE | defaults.unlimited() | defaults.application_pool("tcp", {})
     clusters.add_cluster(compiled, name, (endpoints,), settings | _ejection(), plan, ejects=True)
@@ -81,9 +79,7 @@ def _add_listeners(
 ) -> None:
     def chain(name: str, cluster: str) -> Json:
         stat = compiled.own.stat("mesh_gateway_" + cluster.partition("~")[0])
-        is_earlier = compiled.own.setting.keeps_earlier_listeners
-        fields = _EARLIER_ATTEMPTS if is_earlier else attempts.of_gateway(compiled.own).of_filter()
-        relay = shapes.tcp_proxy(stat, compiled.own.scope + cluster, **fields)
+        relay = shapes.tcp_proxy(stat, compiled.own.scope + cluster, **attempts.WITHIN_SITE.of_filter())
         return {"name": name, "filters": [relay]}
 
     of_links = by_pattern(rf".+{re.escape(LINK_SUFFIX)}|{re.escape(LINK_REQUEST_NAME)}", _SERVERS)

@@ -54,7 +54,7 @@ def add_public(
         return
     action: Json = {"cluster": cluster}
     repeats = None
-    if local.path and "envoy_local_cluster_json" not in config and not compiled.own.setting.keeps_earlier_listeners:
+    if local.path and "envoy_local_cluster_json" not in config:
         # The kernel refuses a non-blocking `connect` while the socket's accept queue is full.
         action["retry_policy"] = attempts.retries_to_socket(timeout_ns)
         repeats = attempts.to_socket(timeout_ns)

@@ -75,7 +75,7 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
     timeout_ns = (own.config.get("connect_timeout_ms") or CONNECT_TIMEOUT_MS) * MILLISECOND
     settings: Json = {"connect_timeout": shapes.duration(timeout_ns)}
     settings |= defaults.application_pool(linked.inbound.protocol, own.config) | defaults.unlimited()
-    plan = attempts.of_gateway(compiled.own) if linked.inbound.protocol == "tcp" else None
+    plan = attempts.WITHIN_SITE if linked.inbound.protocol == "tcp" else None
     if plan:
         settings |= plan.of_cluster(timeout_ns, is_default="connect_timeout_ms" not in own.config)
     settings |= clusters.balancing(

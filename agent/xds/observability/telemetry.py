@@ -68,7 +68,7 @@ def _listener(own: Own, body: Json) -> Json:
     direction = body.get("traffic_direction", "").lower()
     chains = []
     for chain in body.get("filter_chains", ()):
-        is_unlisted = proxy_protocol.is_for_unlisted(body, chain) and not own.setting.keeps_earlier_listeners
+        is_unlisted = proxy_protocol.is_for_unlisted(body, chain)
         filters = [_filter(own, one, direction, is_unlisted) for one in chain.get("filters", ())]
         chains.append(chain | some(filters=filters))
     if logs and "DisableListenerLogs" not in logs and direction:
@@ -76,10 +76,9 @@ def _listener(own: Own, body: Json) -> Json:
         reads_headers = proxy_protocol.LISTENER_FILTER in body.get("listener_filters", ())
         if reads_headers:
             tests.append(f"connection.termination_details.contains('{proxy_protocol.REASON}')")
-        # A connection that has matched no filter chain is not known to come from a listed peer.
-        is_unlisted = reads_headers and not own.setting.keeps_earlier_listeners
         is_refused = _any(_flagged("NR"), shapes.holds(" || ".join(tests)))
-        logger = _logger(own, "log", direction, is_refused, is_unlisted=is_unlisted)
+        # A connection that has matched no filter chain is not known to come from a listed peer.
+        logger = _logger(own, "log", direction, is_refused, is_unlisted=reads_headers)
         body = body | {"access_log": [*body.get("access_log", ()), logger]}
     return body | {"filter_chains": chains}
 

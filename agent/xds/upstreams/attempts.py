@@ -55,6 +55,7 @@ class Plan(NamedTuple):
         return {"connect_timeout": duration(timeout_ns)}
 
 
+#: Also that of terminating and mesh gateways.
 WITHIN_SITE = Plan(2, 4)
 #: A mesh gateway on the way tries several instances for each attempt that it gets.
 TO_ONE_SITE = Plan(1, 8)
@@ -62,21 +63,11 @@ TO_ONE_SITE = Plan(1, 8)
 ACROSS_SITES = Plan(4, 2)
 #: A list would hide the failures that an explicit `PassiveHealthCheck` counts.
 UNTIL_EJECTED = Plan(8, 1)
-#: The plans of 0.6.0. An Envoy that it has started keeps them, so that an upgrade of the agent replaces no listener.
-_EARLIER = Plan(64, 1, ("0.002s", "0.020s"))
-_EARLIER_ACROSS_SITES = Plan(12, 1, ("0.020s", "0.100s"))
-
-
-def of_gateway(own: Own) -> Plan:
-    """Return the plan with which a terminating or mesh gateway dials."""
-    return _EARLIER if own.setting.keeps_earlier_listeners else WITHIN_SITE
 
 
 def of_upstream(own: Own, outbound: Outbound, node: Json) -> Plan:
     """Return the plan for the resolver node of a TCP upstream."""
     routes = node.get("SiteRoutes", ())
-    if own.setting.keeps_earlier_listeners:
-        return _EARLIER_ACROSS_SITES if routes else _EARLIER
     if _can_eject(outbound.config.get("passive_health_check")):
         return UNTIL_EJECTED
     if not routes:

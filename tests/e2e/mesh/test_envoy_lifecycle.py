@@ -19,6 +19,8 @@ import pytest
 from h2.connection import H2Connection
 
 from rostra.agent.envoy.ads import HELLO_S, STREAMS_MAX, UNAUTHENTICATED_MAX
+from rostra.agent.envoy.monitoring.sidecar_health import OUTDATED_PART
+from rostra.agent.xds.bootstrap import DELIVERS_BYTES
 from rostra.agent.xds.program import find_envoy
 from rostra.agent.xds.shapes import address, tcp_proxy
 from rostra.agent.xds.upstreams.clusters import assignment
@@ -357,6 +359,25 @@ def test_a_bootstrap_for_state_of_the_world_is_served(closed: Closed, processes:
         eventually("it follows", lambda: ask(closed.web).headers["x-by"] == program and answers)
     assert set(answers) == {"a"}
     envoy.stop()
+
+
+def test_envoy_with_an_outdated_bootstrap_is_served_and_reported(closed: Closed, processes: Processes) -> None:
+    def reported() -> list[str]:
+        found = closed.agent.api.json("/v1/agent/conditions")["Conditions"]
+        return [one["Status"] for one in found if one["Part"] == OUTDATED_PART]
+
+    flags = ["-bootstrap", *closed.flags(closed.token_of("web")), "-grpc-addr={}:{}".format(*closed.grpc)]
+    bootstrap = json.loads(run([*ROSTRA, "connect", "envoy", *flags]).out)
+    del bootstrap["node"]["metadata"][DELIVERS_BYTES]
+    closed.is_served_by("envoy")
+    assert reported() == []
+
+    envoy = started(processes, bootstrap)
+
+    closed.is_served_by("envoy (by hand)")
+    eventually("the Envoy is reported", lambda: reported() == ["critical"])
+    envoy.stop()
+    eventually("the condition ends", lambda: not reported())
 
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"

@@ -20,6 +20,7 @@ from rostra.agent.config import Config, ConfigErrors, Secret, load, pick_address
 from rostra.agent.config.loading import Loading
 from rostra.agent.definitions.schema import CHECK, HTTP_HANDLER, PROXY, SERVICE, UPSTREAM, WATCH
 from rostra.agent.settings.table import DEFAULTS
+from rostra.agent.settings.tolerant import Unusable
 
 KEY = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
 BASE = ["-data-dir=/nonexistent/rostra", "-bind=127.0.0.1", "-node=n1"]
@@ -817,7 +818,7 @@ def test_docs_state_the_defaults() -> None:
         for name, said in zip(names, defaults * len(names) if len(defaults) == 1 else defaults, strict=False):
             default = DEFAULTS[name]
             kind = config.SETTINGS[name].kind
-            with contextlib.suppress(TypeError, ValueError):
+            with contextlib.suppress(TypeError, ValueError, Unusable):
                 if kind.parse(said) == default:
                     continue
             if default:  # nothing, or what is chosen at the start, is told in words

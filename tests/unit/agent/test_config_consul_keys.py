@@ -32,7 +32,6 @@ def test_acl_datacenter_enables_acls():
     ("text", "said"),
     [
         ('acl_datacenter = "dc1" acl { enabled = false }', "acl_datacenter: ACLs stay disabled"),
-        ('primary_datacenter = "dc 2"', "primary_datacenter: must be the name of a datacenter"),
     ],
 )
 def test_acl_settings_that_do_less_than_they_seem_get_a_warning(text, said):
@@ -169,7 +168,6 @@ def test_docs_give_the_reason_of_every_ignored_key():
         ),
         ('addresses { https = "unix:///run/s 127.0.0.2" }', "https_addrs", ("127.0.0.2",)),
         ("autopilot { max_trailing_logs = -1 }", "autopilot_trailing", 0),
-        ('serf_lan = "{{ GetInterfaceIP `^absent` }}"', "join_addr", ""),
         ('unix_sockets { mode = "rw" }', "unix_mode", "rw"),
     ],
 )
@@ -260,13 +258,10 @@ def test_vault_tls_options_and_auth_method_are_passed_on():
     assert "tls_skip_verify" in of(ca_config(f'{vault} token = "t" tls_skip_verify = true', "vault")).concerns[0]
 
 
-def test_primary_gateways_are_joined_and_a_malformed_value_does_not_stop_the_agent():
+def test_primary_gateways_are_joined_and_an_unusable_value_does_not_stop_the_agent():
     config = of('retry_join_wan = ["10.0.0.2"] primary_gateways = ["10.0.0.1:8443"]')
     assert config.retry_join_wan == ("10.0.0.2", "10.0.0.1:8443")
     assert of("connect { enable_mesh_gateway_wan_federation = true }").links_through_gateways
-    config = of("primary_gateways = 7 connect { enable_mesh_gateway_wan_federation = [] }")
-    assert config.retry_join_wan == ()
-    assert config.links_through_gateways is False
     assert not of('primary_gateways = ["provider=nowhere a", "a b:c"]').links_through_gateways
 
 

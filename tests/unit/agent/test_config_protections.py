@@ -12,8 +12,6 @@ from rostra.agent.config.protections import RESTRICTIONS
 from tests.support.agent.config import BASE, error_of, nested, of
 
 ACLS = 'acl { enabled = true default_policy = "deny" }'
-ALL_ADDRESSES = ("-bind=0.0.0.0", "-advertise=10.0.0.1")
-NO_INTERFACE = 'serf_lan = "{{ GetInterfaceIP `^absent` }}"'
 #: For each restriction, a value that asks for it.
 VALUES = {
     "acl_enabled": True,
@@ -118,14 +116,6 @@ VAULT = 'address = "https://vault" token = "t" root_pki_path = "pki"'
 REFUSED = [
     ('partition = "team"', (), "there are no admin partitions"),
     ("acl { enabled = true msp_disable_bootstrap = true }", ("-server",), "anyone could create the first management"),
-    (NO_INTERFACE, ALL_ADDRESSES, "the join port would listen on all addresses"),
-    ("", (*ALL_ADDRESSES, "-serf-lan-bind=eth1"), "the join port would listen on all addresses"),
-    ('primary_datacenter = ["dc0"]', ("-server",), "would have its own ACLs"),
-    ('primary_datacenter = "dc0 "', ("-server",), "would have its own ACLs"),
-    ('autopilot { cleanup_dead_servers = "no" }', ("-server",), "would remove failed servers"),
-    ('autopilot { min_quorum = "three" }', ("-server",), "would remove failed servers"),
-    ('connect { enable_mesh_gateway_wan_federation = "yes" }', ("-server",), "would bypass the mesh gateways"),
-    ('tls { internal_rpc = "verify_incoming" }', ("-server",), "its requirements would not apply"),
     ("ports { grpc = 8502 } tls { grpc { verify_incoming = true } }", (), "ports.grpc has no TLS"),
     (ca_config(VAULT), ("-server",), "the servers would create their own root"),
 ]
@@ -153,9 +143,7 @@ def test_node_with_data_starts_beside_a_skipped_restriction(tmp_path):
         ('partition = "default"', ()),
         ("acl { enabled = true msp_disable_bootstrap = true }", ()),
         ('acl { enabled = true msp_disable_bootstrap = true tokens { initial_management = "t" } }', ("-server",)),
-        (NO_INTERFACE, ()),  # bind_addr is one address
-        ('primary_datacenter = ["dc0"] autopilot { cleanup_dead_servers = "no" }', ()),  # only servers use them
-        ('log_rotate_duration = "1d" autopilot { cleanup_dead_servers = "false" }', ("-server",)),
+        ('autopilot { cleanup_dead_servers = "false" }', ("-server",)),
         (ca_config(VAULT, "consul"), ("-server",)),
     ],
 )

@@ -14,6 +14,7 @@ async def test_sidecar_stays_critical_until_a_new_envoy_has_answered(monkeypatch
         return SimpleNamespace(
             proxies={"p": SimpleNamespace(compiled=compiled, unfit={})},
             session=SimpleNamespace(refused={}),
+            is_outdated=False,
             is_current=lambda proxy_id: compiled is not None,
         )
 

@@ -1,14 +1,9 @@
 """Check IDs that have a meaning for the agent cannot be taken by a definition, so maintenance always takes effect."""
 
-from dataclasses import asdict, replace
-
 import pytest
 
 from rostra.agent.config import load
-from rostra.agent.definitions.definition import parse_check
-from rostra.agent.registration.local_files import Files
 from rostra.server.state.discovery.catalog import Deregister, Register
-from rostra.server.state.engine.rows import ServiceRow
 from rostra.server.state.key_value.txn import transact
 from rostra.wire.errors import BadRequest
 from tests.support.agent.local_state import agent, statuses
@@ -66,26 +61,6 @@ async def test_check_in_a_file_runs_under_another_id(check_id, way):
             assert statuses(local) == {f"renamed:{check_id}": "passing", **IN_MAINTENANCE}
 
 
-@pytest.mark.parametrize("check_id", RESERVED + SERF)
-@pytest.mark.parametrize("is_embedded", [False, True])
-async def test_check_stored_by_an_earlier_release_runs_under_another_id(tmp_path, check_id, is_embedded):
-    spec = asdict(replace(parse_check({"Name": "x", "ServiceID": "web", **PASSING}), id=check_id))
-    service = {"service": ServiceRow("n", "web", "web")._asdict(), "checks": [spec] * is_embedded}
-    files = Files(tmp_path)
-    await files.save("services", "web", service)
-    if not is_embedded:
-        await files.save("checks", check_id, {"spec": spec})
-    await files.close()
-    async with agent(tmp_path) as local:
-        await local.register_service({"Name": "db"})
-        await enable_maintenance(local)
-    async with agent(tmp_path) as local:
-        assert statuses(local) == {f"renamed:{check_id}": "passing", **IN_MAINTENANCE}
-        await local.deregister_check(f"renamed:{check_id}")
-    async with agent(tmp_path) as local:
-        assert statuses(local) == IN_MAINTENANCE
-
-
 async def test_maintenance_and_http_checks_of_a_service_from_a_file_survive_a_restart(tmp_path):
     async with agent(tmp_path) as local:
         await local.register_service({"name": "db"}, from_file=True)
@@ -101,16 +76,6 @@ async def test_maintenance_and_http_checks_of_a_service_from_a_file_survive_a_re
     async with agent(tmp_path) as local:
         await local.register_service({"name": "db"}, from_file=True)
         assert statuses(local) == {"_node_maintenance": "critical"}
-
-
-async def test_maintenance_that_an_earlier_release_lost_does_not_come_back(tmp_path):
-    row = {"node": "n", "id": "_service_maintenance:db", "status": "critical", "service_id": "db"}
-    files = Files(tmp_path)
-    await files.save("checks", row["id"], {"maintenance": row})
-    await files.close()
-    async with agent(tmp_path) as local:
-        await local.register_service({"name": "db"}, from_file=True)
-        assert statuses(local) == {}
 
 
 def catalog():
