@@ -80,8 +80,6 @@ async def remove(request: Request, agent: Agent) -> Response:
     name = request.require("name", "Missing datacenter name")
     force = is_on(request, "force")
     effects = await call_once(agent, LINK_REMOVE, {"name": name, "force": force}, request.caller)
-    if not isinstance(effects, dict):
-        return json_response(True)
     lists = {"X-Rostra-Removed-Links": effects["removed"], "X-Rostra-Warnings": effects["remaining"]}
     return json_response(True, headers={header: json.dumps(lines) for header, lines in lists.items() if lines})
 

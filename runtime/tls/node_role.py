@@ -14,7 +14,6 @@ from typing import Any
 from rostra.runtime.tls.contexts import peer_key_hash
 
 CLIENT_ONLY = "client-only"
-CLIENT_ONLY_LEVEL = 8
 
 
 def server_key_hash(ssl_object: ssl.SSLObject) -> str:

@@ -363,7 +363,7 @@ def test_a_bootstrap_for_state_of_the_world_is_served(closed: Closed, processes:
 
 def test_envoy_with_an_outdated_bootstrap_is_served_and_reported(closed: Closed, processes: Processes) -> None:
     def reported() -> list[str]:
-        found = closed.agent.api.json("/v1/agent/conditions")["Conditions"]
+        found = closed.agent.api.get("/v1/agent/conditions").json()["Conditions"]
         return [one["Status"] for one in found if one["Part"] == OUTDATED_PART]
 
     flags = ["-bootstrap", *closed.flags(closed.token_of("web")), "-grpc-addr={}:{}".format(*closed.grpc)]
