@@ -50,8 +50,7 @@ async def nodes(request: Request, agent: Agent) -> Response:
 async def node(request: Request, agent: Agent) -> Response:
     """Returns the network coordinate of a node."""
     wanted = "" if request.query.get("segment") else request.params["node"].lower()
-    view = _COORDINATES.view(wanted, keep=lambda key, row: key == wanted)
-    return await request.reads.answer(Coordinates(only=(wanted,)), view, missing="")
+    return await request.reads.answer(Coordinates(only=(wanted,)), _COORDINATES.all, missing="")
 
 
 async def datacenters(request: Request, agent: Agent) -> Response:

@@ -59,8 +59,8 @@ def _link(row: LinkRow, state: SiteState, import_problem: str) -> dict[str, obje
         "SinceMs": row.since_ms,
         "FeatureLevel": row.level,
         "IsPeer": row.is_peer,
-        "Withheld": state.get("withheld", {}).get(row.name, 0),
-        **({"IsOptional": True} if row.name in state.get("optional_links", ()) else {}),
+        "Withheld": state["withheld"].get(row.name, 0),
+        **({"IsOptional": True} if row.name in state["optional_links"] else {}),
         "ImportProblem": import_problem if row.state == ACTIVE else "",
     }
 

@@ -81,8 +81,7 @@ async def every(request: Request, agent: Agent) -> Response:
 async def one(request: Request, agent: Agent) -> Response:
     """Reads a prepared query."""
     query_id = _id(request, "")
-    view = _QUERIES.view(query_id, keep=lambda key, row: key == query_id)
-    return await request.reads.answer(Queries(only=query_id), view, missing=_NOT_FOUND)
+    return await request.reads.answer(Queries(only=query_id), _QUERIES.all, missing=_NOT_FOUND)
 
 
 async def create(request: Request, agent: Agent) -> Response:

@@ -76,8 +76,6 @@ async def restore(request: Request, agent: Agent) -> Response:
     if request.query.has("stale"):
         raise HttpError(500, "stale not allowed for restore")
     reply = await _upload(request, agent, SNAPSHOT_RESTORE)
-    if isinstance(reply, int):
-        return Response(headers={"X-Consul-Index": str(reply)})
     sites = to_json(reply["sites"])
     if not reply["index"]:
         advice = "To restore it anyway, add -force (over HTTP, ?force)"

@@ -50,7 +50,7 @@ async def run(spec: CheckSpec, _targets: Targets = ANYWHERE) -> Result:
 
 def _start(spec: CheckSpec, theirs: socket.socket) -> subprocess.Popen[bytes]:
     with theirs:
-        # Only the program is examined: any argument could be code, and earlier releases accept any directory.
+        # Only the program is examined: any argument could be code.
         if (program := shutil.which(spec.args[0])) and os.stat(program).st_mode & 0o002:
             raise ValueError(f"{program}: every user of this host can change it: chmod o-w")
         fd = theirs.fileno()

@@ -18,7 +18,7 @@ class WatchFailures(Struct):
     reason: str = ""
 
     def note(self, error: Exception) -> bool:
-        """Return whether the error breaks the watch. Outages, refusals and outdated servers do not count."""
+        """Return whether the error breaks the watch. Outages and refusals do not count."""
         if self.reason or isinstance(error, NoLeader | Timeout | Denied | BadRequest):
             return False
         self.count += 1

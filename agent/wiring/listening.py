@@ -39,7 +39,7 @@ async def tls_context(node: OwnNode, reload: Reload, listener: Listener) -> ssl.
 async def add_ipv4(config: Config, name: str, listen: Callable[[str], Awaitable[object]]) -> None:
     """Listen on 0.0.0.0 if the `::` in `addresses.NAME` implies it.
 
-    A failure is only reported, because earlier releases started while another program had the IPv4 port.
+    A failure is only reported, because another program may have the IPv4 port.
     """
     if f"{name}_addrs" not in config.implied_ipv4:
         return

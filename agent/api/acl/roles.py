@@ -36,7 +36,6 @@ from rostra.server.state.access.acl import (
     RoleRow,
     Roles,
     SetRole,
-    TokenRow,
     Tokens,
 )
 from rostra.server.state.engine.rows import read_row
@@ -49,9 +48,7 @@ async def roles(request: Request, agent: Agent) -> Response:
     wanted = request.query.get("policy")
     rows = [read_row(RoleRow, row) async for _, row in await request.reads.rows(Roles(linked_to=wanted))]
     known = await rows_for_list(request, Policies, {one async for row in each_in_slices(rows) for one in row.policies})
-    return json_response(
-        role_json(row, known) async for row in each_in_slices(rows) if not wanted or wanted in row.policies
-    )
+    return json_response(role_json(row, known) async for row in each_in_slices(rows))
 
 
 async def role(request: Request, agent: Agent) -> Response:
@@ -95,7 +92,7 @@ async def delete_role(request: Request, agent: Agent) -> Response:
     """Deletes a role. A warning names the tokens that used it."""
     role_id = uuid_in(request, "role")
     tokens = await rows_of(request, Tokens(linked_to=role_id, limit=REMARKS_MAX + 1))
-    users = [f"token {row[0]}" for row in tokens.values() if role_id in read_row(TokenRow, row).roles]
+    users = [f"token {row[0]}" for row in tokens.values()]
     existed = await write(agent.servers, DeleteRole(role_id, cas=cas_in(request)), request.caller)
     if existed:
         request.revoked = SOME_ACCESS

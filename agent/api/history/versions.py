@@ -91,7 +91,7 @@ async def purge(request: Request, agent: Agent) -> Response:
         selection.of_kind, selection.name, selection.source, selection.is_prefix, number(request, "version")
     )
     report = await _purge_report(request, agent, "default")
-    rewritten = report.get("rewritten", ())
+    rewritten = report["rewritten"]
     commands = [replace(command, name=name, is_prefix=False, version=index) for name, index in rewritten]
     if report["count"] > len(rewritten):
         commands.append(command)

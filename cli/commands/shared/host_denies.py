@@ -156,7 +156,7 @@ COMMANDS = {
         ),
         http_flags="agent",
         text=f"{_TEXT}\n\nThis host's proxies and native services refuse the caller, and close its connections, until"
-        " `rostra intention unblock`. Until then, an older release does not start on this host.",
+        " `rostra intention unblock`.",
         max_args=None,
         example="rostra intention block web db\nrostra intention block web '*'",
     ),
