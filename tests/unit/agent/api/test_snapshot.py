@@ -88,7 +88,7 @@ async def test_log_blames_the_connection_for_a_cancelled_download(api: Api, caps
 
 
 async def test_a_restore_gives_the_servers_the_state_and_what_to_keep(api: Api) -> None:
-    api.servers.replies["snapshot.restore"] = 99
+    api.servers.replies["snapshot.restore"] = {"index": 99, "sites": ()}
     api.servers.apply(SetKey("a", b"1"))
     data = snapshot_of(api.servers.store, cluster_id="another")
     reply = await api.put("/v1/snapshot?keep=ca,acl", data)
