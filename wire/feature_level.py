@@ -44,8 +44,6 @@ UPGRADE_REMEDY = (
     " all older nodes, servers first, and start them with the new release (docs/operate/upgrade-from-old-releases.md)"
 )
 
-#: In a server's hello to a client that has just been upgraded. Older releases ignore it.
-PREVIOUS_VERSION_FIELD = "previous_version"
 VERSION_CHARS_MAX = 64
 WHERE_CHARS_MAX = 256
 

@@ -125,7 +125,7 @@ class MemberMethods:
 
         return await self._node.forwarder.call(MEMBER_FORCE_LEAVE, request, caller, leave, timeout_s=6.0)
 
-    async def revoke(self, peer: Peer, args: RevokeRequest, caller: Caller | None) -> Revocation | Done:
+    async def revoke(self, peer: Peer, args: RevokeRequest, caller: Caller | None) -> Revocation:
         node = self._node
         name = text_in(args, "name", 128)
         key_hash = args.get("key_hash") if peer.role == "server" else None

@@ -46,8 +46,8 @@ class Revocation(TypedDict):
 
 #: The agent's server adds `key_hash`, the key that has the name or "", so that a retry spares the name's next owner.
 RevokeRequest = TypedDict("RevokeRequest", {"name": str, "key_hash": NotRequired[str]})
-#: Remove a node, refuse its key from now on, and delete its tokens. A leader below feature level 9 replies `Done`.
-MEMBER_REVOKE = Method[RevokeRequest, Revocation | Done]("member.revoke")
+#: Remove a node, refuse its key from now on, and delete its tokens.
+MEMBER_REVOKE = Method[RevokeRequest, Revocation]("member.revoke")
 #: The same for the previous nodes with a name, but not for the member that has it now.
 MEMBER_REVOKE_PREVIOUS = Method[RevokeRequest, Revocation]("member.revoke-previous")
 

@@ -30,7 +30,6 @@ class FailNode(Struct, ServerCommand, frozen=True):
     """Make a node's serfHealth check critical, but keep the sessions that depend on it."""
 
     kind: ClassVar[str] = "failure.node"
-    since: ClassVar[int] = 10
     node: str
 
     def apply(self, tx: Tx) -> None:
@@ -43,7 +42,6 @@ class EndFailedSessions(Struct, ServerCommand, frozen=True):
     """End sessions of a node that has been silent for its failure timeout, if its serfHealth check has index `cas`."""
 
     kind: ClassVar[str] = "failure.end-sessions"
-    since: ClassVar[int] = 10
     node: str
     cas: int
     ids: tuple[str, ...]
