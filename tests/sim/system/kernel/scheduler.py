@@ -207,17 +207,22 @@ def block(timeout_s: float = math.inf) -> bool:
     if until < math.inf:
         heappush(kernel.events, (until, thread._ticket, _resume, (thread, thread._ticket, False)))
     thread._greenlet = getcurrent()  # the product has greenlets of its own
-    # asyncio keeps the running loop and task for each real thread.
-    loop = asyncio._get_running_loop()
-    task = loop and asyncio.current_task(loop)
-    if task:
-        asyncio._leave_task(loop, task)
-    asyncio._set_running_loop(None)
+    loop, task = _leave_asyncio()
     is_woken = kernel.hub.switch()
     asyncio._set_running_loop(loop)
     if task:
         asyncio._enter_task(loop, task)
     return is_woken
+
+
+def _leave_asyncio() -> tuple[Any, Any]:
+    """Clear and return the running loop and task, which asyncio keeps for each real thread."""
+    loop = asyncio._get_running_loop()
+    task = loop and asyncio.current_task(loop)
+    if task:
+        asyncio._leave_task(loop, task)
+    asyncio._set_running_loop(None)
+    return loop, task
 
 
 def sleep(duration_s: float) -> None:
@@ -244,5 +249,5 @@ def _resume(thread: Thread, ticket: int, is_woken: bool) -> None:
             local.load(thread)
     thread._greenlet.switch(is_woken)
     kernel.thread = None
-    if not process.is_alive:
-        asyncio._set_running_loop(None)
+    if not process.is_alive:  # it has ended itself, perhaps in a task
+        _leave_asyncio()
