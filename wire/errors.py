@@ -104,4 +104,4 @@ _BY_CODE: dict[str, type[RostraError]] = {
 
 def from_wire(code: str, message: str, reason: object = None) -> RostraError:
     """Rebuild the error that a peer sent. An unknown code becomes Internal."""
-    return _BY_CODE.get(code, Internal)(message, received_reason(code, message, reason))
+    return _BY_CODE.get(code, Internal)(message, received_reason(reason))

@@ -1,16 +1,8 @@
-"""The reasons of errors. Code that treats one error specially tests `error.reason`, never the message.
-
-Nodes below feature level 6 send no reason, and match the text of the messages that they receive. This module has the
-only such matches. The texts in `_OLDER_TEXTS` must stay in the messages for as long as those nodes are supported.
-"""
+"""The reasons of errors. Code that treats one error specially tests `error.reason`, never the message."""
 
 from __future__ import annotations
 
-import re
 from enum import StrEnum, auto
-
-#: The feature level from which a node accepts a reason with every error.
-REASONS_LEVEL = 6
 
 
 class Reason(StrEnum):
@@ -39,36 +31,6 @@ class Reason(StrEnum):
     NODE_IS_ALIVE = auto()  # so it cannot be forced to leave
 
 
-#: Error code -> reason -> a regular expression for the start of an older server's message.
-_OLDER_TEXTS = {
-    "denied": {
-        Reason.UNKNOWN_TOKEN: "ACL not found",
-        Reason.PREVIOUS_CA: "the certificate of this node is of a former cluster CA",
-        Reason.OTHER_CLUSTER: "the peer belongs to cluster",
-        Reason.ADDRESS_NOT_ALLOWED: "its address is not in serf_",
-    },
-    "bad_request": {
-        Reason.UNKNOWN_PROTOCOL: "unknown protocol",
-        Reason.UNKNOWN_REQUEST: "unknown (verb|stream|act|kind)",
-        Reason.UNKNOWN_AT_SITE: r"\S+ does not know the verb|datacenter \S+ does not support",
-    },
-    "conflict": {
-        Reason.NODE_NAME_RESERVED: "Node name",
-        Reason.DUPLICATE_INTENTION: "duplicate intention found:",
-        Reason.LEVEL_TOO_LOW: ".* needs level",
-    },
-    "no_leader": {
-        Reason.OVERLOADED: "The server is overloaded: ",
-        Reason.NO_PATH: "No path to datacenter$",
-        Reason.SITE_UNREACHABLE: "Remote DC has no server currently reachable",
-        Reason.NOT_PRIMARY: ".*it is not the primary",
-    },
-}
-
-
-def received_reason(code: str, message: str, sent: object) -> Reason:
-    """Return the reason of a peer's error. `sent` is None from an older server, and may be unknown from a newer one."""
-    if sent is not None:
-        return next((reason for reason in Reason if reason == sent), Reason.NONE)
-    texts = _OLDER_TEXTS.get(code, {})
-    return next((reason for reason, text in texts.items() if re.match(text, message)), Reason.NONE)
+def received_reason(sent: object) -> Reason:
+    """Return the reason of a peer's error, or NONE if it sent none, or one of a newer version."""
+    return next((reason for reason in Reason if reason == sent), Reason.NONE)

@@ -26,13 +26,13 @@ def encode_read(read: Read) -> bytes:
 def decode_answer(answer: Any) -> Fetched:
     if answer is None:
         return None
-    if isinstance(answer, str):
-        answer = {"message": answer, "reason": None}
     if isinstance(answer, dict):
-        return Denied(answer["message"], received_reason(Denied.code, answer["message"], answer["reason"]))
-    index, watch_keys, rows, hides, requires, rules, *indexes = answer
+        return Denied(answer["message"], received_reason(answer["reason"]))
+    index, watch_keys, rows, hides, requires, rules, rows_index, token_index, *_ = answer
     authorizer = None
     if rules is not None:
         grants, default_allow, lists_keys = rules
         authorizer = PolicyAuthorizer(frozenset(Grant(*grant) for grant in grants), default_allow, lists_keys)
-    return ReadAnswer(index, watch_keys, [unpack(row) for row in rows], hides, requires, authorizer, *indexes[:2])
+    return ReadAnswer(
+        index, watch_keys, [unpack(row) for row in rows], hides, requires, authorizer, rows_index, token_index
+    )
