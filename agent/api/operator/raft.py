@@ -410,7 +410,7 @@ def _cas(request: Request) -> int | None:
 
 
 async def features(request: Request, agent: Agent) -> Response:
-    """Lists the features added since the first release, and the servers that must be upgraded to enable each.
+    """Lists the features that a supported release lacks, and the servers that must be upgraded to enable each.
 
     Beyond Consul: Consul has no such list. Prefer `/v1/rostra/features`, because a future Consul may use
     `/v1/operator/features` for something else.
