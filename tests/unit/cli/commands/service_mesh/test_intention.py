@@ -1,4 +1,4 @@
-"""`rostra intention` over the exact paths, and over IDs where an older agent has only those."""
+"""`rostra intention` over the exact paths, and over IDs where an older Consul has only those."""
 
 import json
 from pathlib import Path
