@@ -53,6 +53,8 @@ def _state(datacenter: str, gateways: list[Json]) -> Json:
 async def _gateways(request: Request, agent: Agent) -> dict[str, list[Json]]:
     """Return the gateways of each datacenter that has any."""
     trusts = await request.reads.rows(SiteTrusts())
+    if agent.is_remote:  # the queries of mesh gateways do not cross a link
+        return {}
     sites = (read_row(SiteTrustRow, row) for row in trusts.rows.values())
     others = sorted(site.site for site in sites if not site.is_peer)
     found = await request.reads.all(MeshGateways(), *map(ImportedGateways, others))

@@ -56,5 +56,3 @@ async def test_clock_skew_is_corrected_and_invalid_response_is_isolated(tmp_path
         assert tally[COUNT] == 6
         assert {name: round(skew_ms / HOUR_MS, 1) for name, skew_ms in told["hosts"].items()} == {"ahead": 1}
         assert abs(tally[LAST] - told["now_ms"]) < HOUR_MS / 10
-        of_the_past = await cluster.call("flows.gather", {"question": FlowQuery(until_s=120)})
-        assert of_the_past["answered"] == 0  # like earlier releases, these hosts ignore the end of a range

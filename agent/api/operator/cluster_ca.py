@@ -73,7 +73,7 @@ async def revoke(request: Request, agent: Agent) -> Response:
             f"{e}: the outcome is unknown, because a revocation of {name} disconnects this agent."
             " Check it on another host with `rostra operator node list-revoked`"
         ) from None
-    return json_response(_report(reply) if wants_report and isinstance(reply, dict) else True)
+    return json_response(_report(reply) if wants_report else True)
 
 
 async def revoke_previous(request: Request, agent: Agent) -> Response:
