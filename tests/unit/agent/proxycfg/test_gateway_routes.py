@@ -27,7 +27,6 @@ class Results(dict[Any, dict[Any, Any]]):
     def rows(self, query: Any) -> dict[Any, Any]:
         return self.get(query, {})
 
-
     def each(self, query: Any, make: Any) -> tuple[Any, ...]:
         return tuple(filter(None, map(make, self.rows(query).values())))
 
