@@ -15,11 +15,13 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from rostra import __version__
+from rostra.mesh.entries import field_of_level_12
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
 from rostra.server.raft.log import RaftLog
 from rostra.server.state.engine.protocols import Command, Result_co
 from rostra.server.state.membership.cluster import RaiseLevel
+from rostra.server.state.mesh.config_entry import ChangeEntries
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import StoreLookups
 from rostra.wire.errors import Conflict
@@ -129,6 +131,12 @@ class ClusterLevel:
             needed = NEEDS.level(kind, args, at_least=allowed)
         if needed > allowed:
             raise self.too_early(kind, needed)
+
+    def check_entries(self, command: ChangeEntries) -> None:
+        """Raise Conflict if an entry has a field that some server lacks. `before_log` must have decoded the entries."""
+        for entry in command.writes:
+            if field := field_of_level_12(entry):
+                self.check_replicated(f"{entry['Kind']}/{entry['Name']}: {field}", 12)
 
     def check_replicated(self, feature: str, needed: int) -> None:
         """Raise Conflict unless this cluster and its secondary datacenters have a feature level.

@@ -75,6 +75,7 @@ from rostra.server.state.federation.promotion import check_not_handing_over
 from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.key_value.lock import ALL_KEYS, OpenLocks
 from rostra.server.state.membership.cluster import RaiseLevel
+from rostra.server.state.mesh.config_entry import ChangeEntries
 from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import Store, StoreLookups
 from rostra.server.state.tables import Tables
@@ -563,6 +564,8 @@ class ServerNode:
         before_log = getattr(command, "before_log", None)
         if before_log is not None:
             command = before_log(self)
+            if type(command) is ChangeEntries:
+                self.level.check_entries(command)
         return command
 
     def is_lock_delayed(self, key: str) -> bool:

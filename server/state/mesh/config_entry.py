@@ -25,7 +25,6 @@ from rostra.mesh.entries import (
     KINDS,
     EntryKey,
     checked,
-    field_of_level_12,
     key_of,
     kind_named,
     lines,
@@ -67,8 +66,7 @@ from rostra.server.state.federation.primary import followed
 from rostra.server.state.mesh.intention import DeleteIntention, SetIntention, invalidate_entry, refuse_site_in_name
 from rostra.server.state.mesh.peer_intention import WATCH_KEY as OF_PEERS
 from rostra.server.state.mesh.peer_intention import peer_entry_row, set_peer_entry
-from rostra.wire.errors import BadRequest, Conflict
-from rostra.wire.reasons import Reason
+from rostra.wire.errors import BadRequest
 
 #: The watch key of all gateway entries. It is invalidated without a row key: one entry can bind or unbind others.
 OF_ALL_GATEWAYS = "table:gateways"
@@ -137,12 +135,6 @@ class ChangeEntries(Struct, frozen=True):
         for entry in writes:
             for source in entry["Sources"] if entry["Kind"] == INTENTIONS else ():
                 refuse_site_in_name(leader.tables, source["Name"], entry["Name"])
-            if leader.tables.level < 12 and (field := field_of_level_12(entry)):
-                raise Conflict(
-                    f"{entry['Kind']}/{entry['Name']}: {field} needs level 12, this cluster is at"
-                    f" {leader.tables.level}: upgrade all servers first (rostra operator feature list)",
-                    Reason.LEVEL_TOO_LOW,
-                )
         return replace(self, writes=writes)
 
     def _check_peer_sources(self, writes: Iterable[Json], keys: Iterable[EntryKey]) -> None:

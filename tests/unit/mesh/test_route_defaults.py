@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from rostra.mesh.chain import Options, chain_part, compile_chain
-from rostra.mesh.entries import decode
+from rostra.mesh.entries import decode, field_of_level_12
 from rostra.mesh.lint import remarks
-from rostra.server.state.mesh.config_entry import ChangeEntries
-from rostra.wire.errors import Conflict
 from tests.support.mesh_entries import all_http, by_key, entry
 
 KINDS = [("proxy-defaults", "global"), ("service-defaults", "api")]
@@ -25,10 +22,8 @@ def resolver_of(*entries: Any, peer: str = "") -> tuple[Any, list[str]]:
 
 @pytest.mark.parametrize(("kind", "name"), KINDS)
 def test_route_defaults_need_feature_level_12(kind: str, name: str) -> None:
-    command = ChangeEntries((entry(kind, name, RouteDefaults={"NumRetries": 0}),))
-    with pytest.raises(Conflict, match=f"{kind}/{name}: RouteDefaults needs level 12"):
-        command.before_log(SimpleNamespace(tables=SimpleNamespace(level=11)))
-    (stored,) = command.before_log(SimpleNamespace(tables=SimpleNamespace(level=12))).writes
+    stored = entry(kind, name, RouteDefaults={"NumRetries": 0})
+    assert field_of_level_12(stored) == "RouteDefaults"
     assert stored["RouteDefaults"] == {"NumRetries": 0}
 
 

@@ -230,5 +230,5 @@ def test_proxy_api_command_line_and_plan_decide_as_the_naive_model_does(log: Any
 def test_zero_consecutive_failures_are_stored() -> None:
     limits = {"PassiveHealthCheck": {"Consecutive5xx": 0}}
     command = ChangeEntries((entry("tcp-route", "r", Services={"Name": "db", "Limits": limits}),))
-    (stored,) = command.before_log(SimpleNamespace(tables=SimpleNamespace(level=LEVEL))).writes
+    (stored,) = command.before_log(SimpleNamespace(tables=None)).writes
     assert stored["Services"][0]["Limits"] == limits
