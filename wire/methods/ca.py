@@ -35,7 +35,7 @@ CA_STATUS = ReadMethod[CaStatusRequest, CaHealth]("ca.status")
 
 class CaChange(TypedDict, total=False):
     force: Sequence[str]  # nodes that a rotation does not wait for; always sent
-    with_warnings: bool  # without it, as from older agents, the reply is only `is_rotating`
+    with_warnings: bool  # always true: without it, 0.7.0 replies with `is_rotating` alone
     config: Mapping[str, object]  # for CA_CONFIGURE
     step: str  # for CA_ROTATE
     chain_pem: str  # for CA_IMPORT
@@ -43,13 +43,13 @@ class CaChange(TypedDict, total=False):
 
 CaChanged = TypedDict("CaChanged", {"is_rotating": bool, "warnings": Sequence[str]})
 #: Replace the mesh CA's configuration.
-CA_CONFIGURE = Method[CaChange, CaChanged | bool]("ca.configure")
+CA_CONFIGURE = Method[CaChange, CaChanged]("ca.configure")
 #: Begin, pause, resume, roll back or finish a root rotation.
-CA_ROTATE = Method[CaChange, CaChanged | bool]("ca.rotate")
+CA_ROTATE = Method[CaChange, CaChanged]("ca.rotate")
 #: Return a CSR in PEM for an external root to sign. It is for the same key until a chain is imported.
 CA_CSR = Method[NoArguments, str]("ca.request")
 #: Install the chain that an external root has signed.
-CA_IMPORT = Method[CaChange, CaChanged | bool]("ca.import")
+CA_IMPORT = Method[CaChange, CaChanged]("ca.import")
 
 TrustReport = TypedDict("TrustReport", {"edition": int, "holders": Sequence[dict[str, object]]})
 #: Report which roots the calling node's agent, proxies and services trust. A holder has the fields of `Holder`.

@@ -73,13 +73,9 @@ async def take_chain(request: Request, agent: Agent) -> Response:
     return await _change(request, agent, CA_IMPORT, {"chain_pem": read_body(request, _CHAIN)["chain"]})
 
 
-async def _change(
-    request: Request, agent: Agent, method: Method[CaChange, CaChanged | bool], args: CaChange
-) -> Response:
+async def _change(request: Request, agent: Agent, method: Method[CaChange, CaChanged], args: CaChange) -> Response:
     args |= {"force": request.query.all("force"), "with_warnings": True}
     outcome = await agent.servers.call(method, args, caller=request.caller, timeout_s=CHANGE_S, once=True)
-    if not isinstance(outcome, dict):  # from an older server
-        outcome = {"is_rotating": outcome, "warnings": ()}
     headers = {"X-Rostra-Rotation": "begun"} if outcome["is_rotating"] else {}
     if outcome["warnings"]:
         headers[WARNINGS_HEADER] = json.dumps(outcome["warnings"])
