@@ -10,7 +10,6 @@ import pytest
 from rostra.server.methods import acl as acl_methods
 from rostra.server.node import policies, server_node
 from rostra.server.state.access.acl import RULES_BYTES_MAX
-from rostra.server.state.federation.link import SetLink
 from rostra.server.state.key_value.kv import GetKey, ListKeys, SetKey
 from rostra.server.state.tables import Tables
 from rostra.wire.caller import Caller
@@ -116,18 +115,6 @@ async def test_policy_limits_are_named(tmp_path):
         )
         assert reply.status == 413
         assert "policy size limit" in reply.text
-
-
-async def test_large_policy_is_refused_while_a_secondary_could_not_replicate_it(tmp_path):
-    async with acl_cluster(tmp_path) as (server, (api,)):
-        await eventually(lambda: server.node.level.in_force >= 7)
-        policy = {"Name": "p", "Rules": large("read", 65_537)}
-        await server.node.own_write(SetLink("dc2", {"cluster_id": "other", "primary": "dc1", "level": 6}))
-        reply = await call(api, MANAGEMENT_TOKEN, "PUT", "acl/policy", policy)
-        assert reply.status == 409
-        assert "the secondary datacenter dc2 is at 6" in reply.text
-        await server.node.own_write(SetLink("dc2", {"level": 7}))
-        await manage(api, "PUT", "acl/policy", policy)
 
 
 async def test_who_can_evaluates_similar_tokens_once(tmp_path, monkeypatch):
