@@ -822,7 +822,7 @@ def test_last_seen_ignores_later_successful_calls(tab: Visit, shop: Shop) -> Non
 def test_subsets_show_their_traffic_beside_their_weights_and_in_charts(tab: Visit, shop: Shop) -> None:
     for _ in range(3):
         assert ask(shop.ways["web", "api"], "/beta").status == 200
-    tab.open("services?name=api&tab=traffic&range=5m")
+    tab.open("services?name=api&tab=traffic&since=5m")
     stats = re.compile(r"api v2.*/s[\d.]+%([\d.,]+\sm?s){2}")  # rate, errors, p50, p99
     row = tab.page.locator('[aria-label="Subsets"] tr', has_text=stats)
     assert row.get_by_label("Weight of api v2").input_value() in ("10", "25")
