@@ -193,6 +193,8 @@ def start_slowly(event: Fault) -> None:
     hangs = event.rng.random() < 0.3
 
     def delay() -> None:
+        if delay not in unit.obstacles:  # this fault has ended while another delayed the start
+            return
         unit.obstacles.remove(delay)
         if hangs:
             disk.hangs += 1
