@@ -166,7 +166,7 @@ async def test_heartbeat_with_another_key_is_ignored(tmp_path: Path) -> None:
         server.parts.leader.health.heard([("c2", "f" * 64), ("nobody", "")])
         assert server.parts.leader.health._liveness.heard_at == {}
         server.parts.leader.health.heard([("c2", row(server, "c2").key_hash)])
-        server.parts.leader.health.heard([("c2", "")])  # as a follower of an older version says it
+        server.parts.leader.health.heard([("c2", "")])  # as for an agent on a server's host
         assert list(server.parts.leader.health._liveness.heard_at) == [("c2", row(server, "c2").key_hash)]
 
 

@@ -13,7 +13,6 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-from msgspec import structs
 
 from rostra.server.state.access.acl import SetPolicy, SetRole, SetToken
 from rostra.server.state.access.auth_method import SetBinding, SetMethod
@@ -161,22 +160,3 @@ async def test_one_access_does_not_visit_the_other_objects(tmp_path, monkeypatch
                 break
             many &= await lines_per_request()
         assert grown(few, many) == {}
-
-
-async def test_a_server_that_ignores_the_narrowing_fields_gives_the_same_results(tmp_path, monkeypatch):
-    """Servers up to feature level 3 do, and send all rows."""
-    monkeypatch.setattr("rostra.server.methods.login.TOGETHER_S", 0.0)
-    monkeypatch.setattr(sys.modules[__name__], "STORED", 12)
-    async with acl_cluster(tmp_path) as (server, (api,)):
-        read = api.servers.read
-
-        def read_all(query, **how):
-            if query.kind.startswith(("acl.", "intention.")):
-                required = [field.name for field in structs.fields(query) if field.required]
-                query = type(query)(*(getattr(query, name) for name in required))
-            return read(query, **how)
-
-        monkeypatch.setattr(api.servers, "read", read_all)
-        for use, store in ((use_intentions, store_intentions), (use_acls, store_acls)):
-            await store(lambda commands: asyncio.gather(*map(server.node.own_write, commands)))
-            await use(Client(api))

@@ -13,7 +13,6 @@ from rostra.cli.main import main
 from rostra.cli.migration.cluster.migrate_survey import survey
 from rostra.cli.migration.cluster.resources import unsupported
 from rostra.mesh.entries import KINDS
-from rostra.server.state.federation.link import SetLink
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
 from tests.support.api.tokens import call
 from tests.support.current_consul import current_consul
@@ -232,13 +231,3 @@ def test_rehearsal_names_what_cannot_be_carried_over(consul):
         assert text in refused
     assert "partner" in notes
     assert "aws-pca" in notes
-
-
-async def test_nomad_client_needs_a_name_while_a_secondary_could_not_replicate_it(tmp_path):
-    async with acl_cluster(tmp_path) as (server, (api,)):
-        await eventually(lambda: server.node.level.in_force >= 7)
-        await server.node.own_write(SetLink("dc2", {"cluster_id": "other", "primary": "dc1", "level": 6}))
-        role = {"Name": "nomad", "TemplatedPolicies": [{"TemplateName": "builtin/nomad-client"}]}
-        assert "dc2 is at 6" in (await call(api, MANAGEMENT_TOKEN, "PUT", "acl/role", role)).text
-        role["TemplatedPolicies"][0]["TemplateVariables"] = {"Name": "n1"}
-        await manage(api, "PUT", "acl/role", role)

@@ -189,7 +189,7 @@ def test_log_of_an_older_release_applies_as_before(early_log: Log, level: int) -
     for command in (EnableHistory("app/"), SetKey("app/a", b"1"), SetKey("app/b", b"2"), DeleteTree("")):
         log.do(command)
     assert any(row.write_objects for row in log.store.tables.versions[KV].by_age.values()) == (level == 7)
-    purge = PurgeVersions(KV, "app/", is_prefix=True, version=log.store.index - 1).before_log(log.store)
+    purge = PurgeVersions(KV, "app/", is_prefix=True, version=log.store.index - 1, is_exact=level == 7)
     assert log.do(purge) == (1 if level == 7 else 2)
     restore(log, snapshot)
     assert log.store.tables.history_prefixes == (("app/",) if level == 7 else ())
