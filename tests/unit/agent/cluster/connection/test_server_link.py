@@ -207,7 +207,7 @@ async def test_a_write_that_no_leader_took_is_not_done(start: Any, write: Any) -
 
 
 async def test_write_that_an_overloaded_leader_refused_gets_429(start: Any, write: Any) -> None:
-    session, _ = await start(("err", "no_leader", "The server is overloaded: too many writes"))
+    session, _ = await start(("err", "no_leader", "The server is overloaded: too many writes", "overloaded"))
     with pytest.raises(NoLeader) as raised:
         await write(session, 5)
     assert error_response(raised.value).status == 429
