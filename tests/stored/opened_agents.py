@@ -29,7 +29,7 @@ RESERVED_CHECK = "_service_maintenance:other"
 
 def check_all(archive: Archive, processes: Processes, secondary: Server | None, *, is_expired: bool) -> None:
     """Start the client alone, and then its server. `secondary` is the running server of dc2, if there is one."""
-    site = _Site(archive)
+    site = _Site(archive, is_expired)
     for last_run in archive.directory.glob("*/*/data/last-run"):  # a reboot, also on the machine that made the archive
         last_run.write_text(str(UUID(int=1)))
     client = archive.node("compacted", "c1").start(processes)
@@ -57,8 +57,9 @@ def check_all(archive: Archive, processes: Processes, secondary: Server | None, 
 
 
 class _Site:
-    def __init__(self, archive: Archive) -> None:
+    def __init__(self, archive: Archive, is_expired: bool) -> None:
         self._archive = archive
+        self._is_expired = is_expired
         self._facts = archive.manifest
         self._token = self._facts.get("management", "")
 
@@ -69,8 +70,12 @@ class _Site:
         found = read_all(agent, released, self._token)
         for responses in (released, found):  # release 0.1.0 did not list them by precedence
             responses["connect/intentions"].sort(key=itemgetter("ID"))
-        for root in released["connect/ca/roots"]["Roots"]:
+        roots = released["connect/ca/roots"]
+        for root in roots["Roots"]:
             root.pop("DaysRemaining", None)
+        if self._is_expired:  # the mesh CA's intermediate has expired too, and is replaced
+            roots["Roots"] = [{name: root[name] for name in ("ID", "RootCert", "Active")} for root in roots["Roots"]]
+            released["connect/ca/configuration"].pop("ModifyIndex", None)
         _expect_same(released, found)
 
     def check_offline(self, client: Agent) -> None:
@@ -140,7 +145,8 @@ def _check_call(client: Agent) -> None:
 
     with socket.create_server((client.host, 9090)) as api:
         api.settimeout(1)
-        eventually("web reaches api", reaches_api, 30)
+        # After a jump of its clock, the leader waits 30 s before it replaces an expired intermediate.
+        eventually("web reaches api", reaches_api, 120, every_s=0.1)
 
 
 def _check_attachment(archive: Archive) -> None:
