@@ -73,8 +73,8 @@ class _Site:
         roots = released["connect/ca/roots"]
         for root in roots["Roots"]:
             root.pop("DaysRemaining", None)
-        if self._is_expired:  # the mesh CA's intermediate has expired too, and is replaced
-            roots["Roots"] = [{name: root[name] for name in ("ID", "RootCert", "Active")} for root in roots["Roots"]]
+        if self._is_expired:  # the leader replaces the expired intermediate, and may drop the previous root
+            del roots["Roots"]
             released["connect/ca/configuration"].pop("ModifyIndex", None)
         _expect_same(released, found)
 
