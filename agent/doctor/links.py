@@ -32,7 +32,7 @@ _CHOOSE_PRIMARY = (
 )
 #: For each state that is a problem: its description, and the fix.
 _STATES = {
-    FAILING: ("has been failing", _CONNECT),
+    FAILING: ("has been failing", "if the message has a remedy, follow it; otherwise " + _CONNECT),
     ESTABLISHING: ("has been trying to connect", _CONNECT + "; {name} may also have to accept the link"),
     WAITING: (
         "has been waiting to be accepted",

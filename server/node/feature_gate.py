@@ -55,7 +55,7 @@ class Announced(NamedTuple):
     def obstacle(self, needed: int) -> str:
         """Explain why this server does not allow a feature level, and what to do about it."""
         if not self.level:
-            return f"{self.name} cannot be reached: start it, or remove it from the cluster"
+            return f"{self.name} cannot be reached: start it with a supported release, or remove it from the cluster"
         if self.level < needed:
             return f"{self.name} runs {_shown(self.version)}, which supports feature level {self.level}: upgrade it"
         return f"{self.name} has {self.hold}: remove the setting and restart it"

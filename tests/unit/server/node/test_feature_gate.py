@@ -54,7 +54,7 @@ async def test_feature_level_rises_to_the_common_level() -> None:
     ("s3", "why"),
     [
         (("0.7.0", OLDEST_LEVEL), "s3 runs 0.7.0, which supports feature level 11: upgrade it"),
-        (None, "s3 cannot be reached: start it, or remove it from the cluster"),
+        (None, "s3 cannot be reached: start it with a supported release, or remove it from the cluster"),
     ],
 )
 async def test_old_or_unreachable_server_blocks_the_raise_and_is_named(s3: Any, why: str) -> None:
