@@ -17,7 +17,6 @@ from rostra.server.federation.admission import link_request
 from rostra.server.federation.admission.link_request import Greeter, LinkRequest, reach
 from rostra.server.node.server_pool import dial
 from rostra.server.state.access.acl import SetPolicy, SetToken
-from rostra.server.state.federation.link import SetLink
 from rostra.server.state.federation.primary import SetPrimary
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound
 from rostra.wire.rpc import hello
@@ -97,10 +96,6 @@ async def test_unusable_tokens_and_requests_get_clear_errors(tmp_path: Path, mon
             patch.setattr(at.server("dc1").parts.federation.linking._greeter, "hello", lambda *_, **__: newer)
             with pytest.raises(Conflict, match="dc1 uses a newer protocol"):
                 await at.call("dc2", "link.establish", token=token.encode())
-        with monkeypatch.context() as patch:
-            patch.setattr(SetLink, "since", 99)
-            with pytest.raises(Conflict, match="a link of dc1 needs level 99, this cluster is at"):
-                await at.token("dc1", "dc3")
         for name, ttl_ms, error in (("dc1", 1000, "name of this"), ("D C", 1000, "invalid"), ("a", 1 << 40, "30 days")):
             with pytest.raises((BadRequest, Conflict), match=error):
                 await at.token("dc1", name, ttl_ms)

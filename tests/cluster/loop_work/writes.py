@@ -198,7 +198,6 @@ EXAMPLES = [
         _tombstones,
     ),
     Write("session.destroy", session.DestroySession("holder"), "kv", _session_with_locks),
-    Write("lock.take-all", session.TakeAllLocks(), "kv"),
     Write(
         "session.expire",
         lambda site: session.ExpireSession("holder", site.node.store.session_seen("holder")),
@@ -208,6 +207,7 @@ EXAMPLES = [
     Write("acl.erase-token-secrets", acl.EraseTokenSecrets(), "token-secrets"),
     Restore(),
     Write("catalog.register of a failed check", node_check("hub", "critical"), "sessions"),
+    Write("lock.take-all", session.TakeAllLocks(), "kv", lambda size: _session_with_locks(size, "taken")),
     Write("catalog.deregister", catalog.Deregister("busy"), "services", _busy_node, watched=("catalog/services",)),
     Write("txn.apply of a node's deletion", txn.transact((catalog.Deregister("busy"),)), "services", _busy_node),
     Write("guard.release", health_guard.ReleaseGuard("flaky"), "losses", _failures),
