@@ -313,7 +313,8 @@ async def test_announce_commit_sends_the_commit_index_at_once(
     peer.answers(entries)
     assert await write == 1
     raft.announce_commit()  # a no-op if a heartbeat in the turn of the commit has already announced it
-    assert [message["commit_index"] for message in peer.heard] == [raft.commit_index]
+    announced = [message["commit_index"] for message in peer.heard]  # a heartbeat may precede the commit
+    assert [index for index in announced if index >= raft.commit_index] == [raft.commit_index]
 
 
 async def test_leader_change_makes_writes_in_flight_unknown(machine: Machine, tmp_path: Path) -> None:
