@@ -6,13 +6,11 @@ import json
 import signal
 import time
 
-from rostra.server.ca.issue import SKEW_S
 from rostra.server.ca.rotation import ROOTS_MAX
 from tests.support.processes import eventually
 from tests.torture.events.injection import ANY_HOST, ANY_SERVER, LEADER, Injection, kind
 from tests.torture.fleet import CLIENTS, OPERATOR_S, FleetHost
 from tests.torture.reach import Part
-from tests.torture.timers.sitecustomize import LEAF_TTL_S
 from tests.torture.units import Unit
 
 UPGRADE = "rolling upgrade"
@@ -82,12 +80,8 @@ def restore(event: Injection) -> None:
 def rotate_root(event: Injection) -> None:
     """Rotate the root of the mesh CA. The rotation waits for hosts that are down. It touches nothing."""
     roots_path = "/v1/connect/ca/roots"
-    eventually(
-        "a previous root expires, and makes room for the new one",
-        lambda: len(event.fleet.read(roots_path)["Roots"]) < ROOTS_MAX,
-        LEAF_TTL_S + SKEW_S + OPERATOR_S,
-        1.0,
-    )
+    # `rostra init` creates the CA with the default lifetime of leaves, so a fleet's previous roots stay for days.
+    event.prove("the CA has room for another root", lambda: len(event.fleet.read(roots_path)["Roots"]) < ROOTS_MAX)
     previous = event.fleet.read(roots_path)["ActiveRootID"]
     event.fleet.operate("connect", "ca", "rotate", "-detach")
     eventually("the new root signs", lambda: event.fleet.read(roots_path)["ActiveRootID"] != previous, OPERATOR_S, 0.5)
