@@ -4,8 +4,6 @@ The expressions are in RE2's syntax, and apply to a path after Envoy has normali
 `agent/xds/authorization/rbac.py`, and `permission.py` evaluates them with the functions here.
 """
 
-from __future__ import annotations
-
 import re
 
 SLASH = r"(?:[/\\]|%2[fF]|%5[cC])"

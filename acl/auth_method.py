@@ -6,8 +6,6 @@ The settings are Consul's (https://developer.hashicorp.com/consul/docs/secure/ac
 
 # ruff: noqa: RUF009  (_named() returns a dataclass field)
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields

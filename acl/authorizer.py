@@ -6,8 +6,6 @@ no I/O. Authorizers with equal rules compare equal, so that watches by tokens wi
 results. `EVERYTHING` is used while ACLs are off.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 #: The start of every permission error. Clients match it.

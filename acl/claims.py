@@ -3,8 +3,6 @@
 `agent/xds/authorization/jwt_rules.py` compiles the same conditions for Envoy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any

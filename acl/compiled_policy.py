@@ -1,7 +1,5 @@
 """`CompiledPolicy`: the rules of one ACL policy, indexed by resource and name. All tokens with the policy share it."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ handler of GET for HEAD. `permission.py` adds other encodings of a path, and `he
 `agent/xds/authorization/rbac.py` compiles the same rules for Envoy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -8,8 +8,6 @@ configures Envoy to do the same.
 If a match restricts the caller, each item of a list such as `guest, root` matches too, as do other spellings of `Host`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any

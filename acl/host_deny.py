@@ -3,10 +3,8 @@
 Proxies need not know about them: `overruled` turns them into ordinary deny intentions that win.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.identity import BadIdentity, ServiceIdentity
@@ -18,8 +16,6 @@ NAME_BYTES_MAX = 255
 #: The part under which agents and the leader show host denies among their conditions.
 PART = "host denies"
 REMEDY = "List them with `rostra intention blocks`. Root removes one on its host with `rostra intention unblock`."
-
-T = TypeVar("T", bound=Intention)
 
 
 class HostDeny(NamedTuple):
@@ -55,7 +51,7 @@ def parse_denies(pairs: object) -> tuple[HostDeny, ...]:
     return tuple(parse_deny(*pair) for pair in pairs)
 
 
-def overruled(
+def overruled[T: Intention](
     intentions: tuple[T, ...], denies: Iterable[HostDeny], service: str, deny_of: Callable[[str], T]
 ) -> tuple[T, ...]:
     """Return the intentions for calls to `service`, with those of each denied source replaced by `deny_of(source)`.

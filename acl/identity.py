@@ -8,8 +8,6 @@ A certificate's holder is authorized as the identity that `parse` returns, so an
 has no query, fragment, user, port or dot segment, and is percent-encoded exactly as this module would format it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -15,8 +15,6 @@ that link alone. For a source at another site:
 4. A qualified intention wins over an unqualified one, except over a deny with a higher precedence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Protocol
 

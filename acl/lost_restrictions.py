@@ -3,8 +3,6 @@
 A part restricts if it denies, or if it allows less than a broader rule of the same policy.
 """
 
-from __future__ import annotations
-
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import LEVELS, Grant, Remark, Rules
 

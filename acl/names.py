@@ -4,8 +4,6 @@ Rules and intentions compare names character by character. Users bring patterns 
 without `_prefix` from Consul before 1.4. Templates leave lists and spaces behind.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ interpretation ("reading") of its path is allowed. `headers.py` does the same fo
 the requests that `equivalents.py` defines. Like Envoy, it refuses the paths of `ambiguous_paths.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ rules for the same name, the stronger wins (deny over write over list over read)
 Names that are case-insensitive in the catalog are also case-insensitive in rules: a deny for `DB` protects `db`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 
 from rostra.acl.compiled_policy import FOLDED, CompiledPolicy, ResourceRules, checksum_of, stronger

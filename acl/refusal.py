@@ -1,7 +1,5 @@
 """Explain a denial: the missing permission in Consul's words, and the rule that would grant it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rostra.acl.authorizer import DENIED, Authorizer

@@ -4,8 +4,6 @@ A query decides what a caller may see only by asking an `Authorizer`. If every c
 then it makes the same checks for any other token that passes them too, and returns the same rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 

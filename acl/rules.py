@@ -10,8 +10,6 @@ is capitalized or the same setting is repeated with another level. The input is 
 a tuple of mappings as `parse_entries` of `runtime/parsing/hcl.py` returns it.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -5,8 +5,6 @@ of Consul's tokens and roles. The `builtin/` templates are Consul's templated po
 (https://developer.hashicorp.com/consul/docs/secure/acl/policy), some of which take no name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 `rostra doctor` uses the counts to show which clients would be affected if the setting were changed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 #: The limit on the combinations of route and User-Agent that are counted separately.

@@ -5,8 +5,6 @@ directory, so that a restarted agent can serve it before any server responds. Un
 serve the node certificate, with which the agent authenticates to the servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -4,8 +4,6 @@ An agent that finds neither runs the server process and the proxies itself. The 
 start, and the next restart of the agent would close all mesh connections.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 `wiring/parts.py` builds the instance. `Agent.in_datacenter` derives one from it for each linked datacenter.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace

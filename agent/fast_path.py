@@ -4,8 +4,6 @@ The fast path answers repeated reads and simple key writes without parsing them,
 examine each request.
 """
 
-from __future__ import annotations
-
 from rostra.agent.settings.table import Config
 from rostra.runtime.observability.log import get
 

@@ -1,7 +1,5 @@
 """Loads `agent/front/` when a host is attached to its Consul agent, so that other agents never import it."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable

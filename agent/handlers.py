@@ -4,8 +4,6 @@ The child, `cli/jobs/handlers.py`, is a client of the HTTP API, so no handler bl
 only while watches or remote exec are configured.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Mapping, Sequence

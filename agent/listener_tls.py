@@ -1,7 +1,5 @@
 """The TLS context of the HTTPS port or the gRPC port, which is rebuilt when the configuration is reloaded."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from functools import partial

@@ -3,8 +3,6 @@
 Clients are refused until the ports are open, so keep the imports of this module and of `config/` small.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from functools import partial

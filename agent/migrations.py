@@ -7,8 +7,6 @@ Three updates need more than the files, and are elsewhere: a migration's managem
 of a rejected Envoy resource (`xds/fallbacks.py`), and root's redirect rules (`cli/firewall/redirect_keeper.py`).
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

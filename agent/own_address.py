@@ -5,8 +5,6 @@ place (`runtime/process/reexec.py`), once its configuration gives a usable addre
 such as a NAT address, is never lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ deregistered; the others keep their state. Settings that need a restart stay unc
 them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -7,8 +7,6 @@ notes the deadline after its process ID in `agent.lock`, where the next agent ov
 This module runs before the large imports (`agent/main.py`).
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

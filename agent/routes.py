@@ -1,7 +1,5 @@
 """The routes of the HTTP API. A new module of `agent/api/` must be listed here."""
 
-from __future__ import annotations
-
 from rostra.agent.api import (
     auth_method,
     catalog,

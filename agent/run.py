@@ -5,8 +5,6 @@ serve until a signal arrives.
 imports overlap with the server's startup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

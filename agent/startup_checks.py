@@ -1,7 +1,5 @@
 """The checks that a node runs before it starts. `rostra doctor` and `rostra validate` run them too."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd
@@ -130,7 +128,7 @@ def _unknown_socket_owners(config: Config) -> Iterator[str]:
         try:
             if name and not name.isdecimal():
                 look_up(name)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             yield _at(config, f"unix_sockets.{what}", f'this host has no {what} "{name}"')
 
 

@@ -4,8 +4,6 @@ A `Fleet` starts real agents, each on its own address (127.0.2.x by default). It
 children's, and always ends exactly those. `Verdicts` compares results with their targets and gives the exit status.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import ctypes
@@ -24,7 +22,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from tests.support.isolation import inside
 from tests.support.network import Network
@@ -38,7 +36,6 @@ DNS = 8600
 #: Allow bytecode caching, as in an installation; otherwise the benchmark would measure the compiler.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
-T = TypeVar("T")
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -246,7 +243,7 @@ class Fleet:
         for node in list(among) or [n for n in self.nodes.values() if n.process is not None]:
             try:
                 named.add(node.get("/v1/status/leader", timeout_s=2.0))
-            except (OSError, http.client.HTTPException, Failure):
+            except OSError, http.client.HTTPException, Failure:
                 return None
         if len(named) != 1:
             return None
@@ -282,7 +279,7 @@ def cpu_s(pids: Iterable[int]) -> float:
     return total
 
 
-def eventually(what: str, within_s: float, look: Callable[[], T], *, every_s: float = 0.02) -> T:
+def eventually[T](what: str, within_s: float, look: Callable[[], T], *, every_s: float = 0.02) -> T:
     """Poll `look` and return its first true value. Exceptions count as false. Raises Failure on timeout.
 
     Unlike the tests' function, it polls at a fixed rate and keeps its deadline, because the time is measured.

@@ -4,8 +4,6 @@
 `Failed` with one line that names the request, the agent's address and what to do.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -238,7 +236,7 @@ class Client:
         try:
             try:
                 connection.request(method, url, body, headers)
-            except (BrokenPipeError, ConnectionResetError):
+            except BrokenPipeError, ConnectionResetError:
                 if connection.sock is None:
                     raise  # otherwise the agent refused the rest of the body, and its response says why
             sock = connection.sock  # getresponse() clears this for a closing connection

@@ -1,7 +1,5 @@
 """Arguments that carry data, in Consul's three forms: `@FILE`, `-` for stdin, or the data itself."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -5,8 +5,6 @@ The module of each top-level command declares `COMMANDS`, a map from subcommand 
 not import anything slow.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

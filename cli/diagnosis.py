@@ -4,8 +4,6 @@ A test that should have run but could not is reported as skipped. If a test was 
 "incomplete" rather than "healthy".
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

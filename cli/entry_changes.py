@@ -1,7 +1,5 @@
 """Decides what `config apply` makes of the cluster's entries: which it takes over, which it deletes, and which stay."""
 
-from __future__ import annotations
-
 import os
 from typing import NamedTuple
 

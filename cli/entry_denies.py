@@ -4,8 +4,6 @@ A source has no field for its writer. So `apply` records in the entry's `Meta` a
 and JWT requirement that it writes for the entry's owner. Whatever has no digest there belongs to another writer.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -3,8 +3,6 @@
 Such a file is an error, unless its name sets it aside: it is hidden, or has a suffix such as `.disabled`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Configuration entries from files, from a cluster or from a snapshot, for `rostra config` and `rostra intention`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The exceptions that end a CLI command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

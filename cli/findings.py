@@ -1,7 +1,5 @@
 """Reports of file checks, for people and for CI: as lines, JSON, SARIF 2.1.0 or JUnit XML."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

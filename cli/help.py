@@ -4,8 +4,6 @@ Defaults and allowed values are taken from each `Flag`, so its help text does no
 The CLI reference in the manual is generated with the same functions.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Sequence

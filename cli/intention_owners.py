@@ -1,7 +1,5 @@
 """Find the owner of an intention: an Ansible play, or the owner of its destination's configuration entry."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

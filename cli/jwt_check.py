@@ -3,8 +3,6 @@
 PyJWT verifies the signature. Its checks of claims differ from Envoy's, for example about `iat` and audiences.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re
@@ -29,13 +27,13 @@ def judge(token: str, provider: Json, now_s: float) -> Judgement:
     """Check a token against a decoded jwt-provider entry."""
     try:
         header, claims, signature = _parsed(token)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return Judgement({}, "token is malformed")
     if rejection := _claims_rejection(claims, provider, int(now_s)):
         return Judgement({}, rejection)
     try:
         keys = [*map(dict, json.loads(base64.b64decode(provider["JSONWebKeySet"]["Local"]["JWKS"]))["keys"])]
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         why = "the entry contains no keys, and a proxy refuses a token whose key it lacks"
         return Judgement(claims, unverified=f"the JWT's signature was not verified: {why}")
     return Judgement(claims, _signature_rejection(token.rpartition(".")[0].encode(), header, signature, keys))

@@ -5,13 +5,10 @@ These functions use `/v1/kv/KEY` if possible and a transaction of one operation 
 be exported, imported and deleted.
 """
 
-from __future__ import annotations
-
 import binascii
 import json
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from rostra.cli.api import ApiError, Client, key_path, path
 from rostra.cli.api_types import KvEntry
@@ -19,8 +16,6 @@ from rostra.cli.errors import Failed
 
 #: An agent's limit for the request line is 64 KiB.
 _PATH_CHARS_MAX = 60_000
-
-T = TypeVar("T")
 
 
 def read_keys(client: Client, key: str, *, recurse: bool = False) -> list[KvEntry]:
@@ -74,7 +69,7 @@ def delete_keys(client: Client, key: str, *, recurse: bool = False, cas: int | N
     )
 
 
-def _by_path_or_transaction(key: str, by_path: Callable[[], T], by_transaction: Callable[[], T]) -> T:
+def _by_path_or_transaction[T](key: str, by_path: Callable[[], T], by_transaction: Callable[[], T]) -> T:
     *directories, last = key.split("/")
     is_rewritten = "" in directories or bool({".", ".."} & {*directories, last})  # the agent would redirect
     if is_rewritten or not key.isprintable() or len(key_path(key)) > _PATH_CHARS_MAX:

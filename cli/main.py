@@ -4,8 +4,6 @@
 stderr. The status is 1 for an error, 127 for an unknown command, 130 after Ctrl-C, and 141 if stdout's pipe was closed.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re
@@ -214,7 +212,7 @@ def _has_blake2() -> bool:
 
     try:
         hashlib.blake2b(digest_size=8)
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return False
     return True
 
@@ -289,7 +287,7 @@ def _run_noun(noun: str, words: list[str]) -> int:
         return _fail(e.message, e.status)
     except InputError as e:
         return _fail(str(e))
-    except (KeyboardInterrupt, BrokenPipeError, OutputError):
+    except KeyboardInterrupt, BrokenPipeError, OutputError:
         raise
     except Exception as e:
         from rostra.runtime.observability.tracebacks import describe, format_traceback

@@ -1,7 +1,5 @@
 """Tell the user what still works when a command has failed because no server responds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

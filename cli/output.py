@@ -7,8 +7,6 @@ writes text unchanged. Text of several lines comes from `columns`, `as_json`, `j
 which cut columns keep working.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re
@@ -195,7 +193,7 @@ def progress(text: str) -> None:
 def _terminal_width() -> int:
     try:
         return os.get_terminal_size(sys.stderr.fileno()).columns or 80
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 80
 
 

@@ -4,8 +4,6 @@ A healthy rotation takes a few seconds, during which every node is briefly pendi
 count at first, and names the pending nodes once a step has lasted for a while. No line is printed twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from rostra.cli.output import flush, progress, say

@@ -4,8 +4,6 @@ That happens if a limit is empty, as from an unset variable, or if the command w
 limits of each command that changes something, and `cli/main.py` checks them before the command runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

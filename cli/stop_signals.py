@@ -1,7 +1,5 @@
 """Lets a command remove its temporary files when a signal stops it."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Converts times as people type them to the forms of the HTTP API. Anything ambiguous is refused."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, time, timedelta
 
@@ -31,7 +29,7 @@ def api_time(flag: str, text: str, now: datetime | None = None) -> str:
             return text
         utc = moment.astimezone(UTC).isoformat(timespec="milliseconds" if moment.microsecond else "seconds")
         local = f"{moment.astimezone():%Y-%m-%d %H:%M:%S %Z}"
-    except (ValueError, LookupError, OverflowError):
+    except ValueError, LookupError, OverflowError:
         raise UsageError(
             f"-{flag}: {text[:_TEXT_CHARS_MAX]!r} is not a time. Give a duration such as 90m or '2 days ago',"
             " a local time such as 21:10, 'yesterday 21:10' or '2026-03-01 21:10', or an RFC 3339 time"

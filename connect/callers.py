@@ -1,19 +1,15 @@
 """Track the connections that a Connect-native service has accepted, so that a later deny intention can close them."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from rostra.acl.intention import KEEP
 from rostra.connect_proxy.source import AgentError, Forbidden
-
-T = TypeVar("T")
 
 
 class Callers:
@@ -29,7 +25,7 @@ class Callers:
         self._open: WeakKeyDictionary[object, tuple[str, Callable[[Any], None]]] = WeakKeyDictionary()
         self._denied_since: dict[str, float] = {}  # by URI
 
-    def add(self, connection: T, uri: str, close: Callable[[T], None]) -> None:
+    def add[T](self, connection: T, uri: str, close: Callable[[T], None]) -> None:
         """Track a connection until it is garbage collected. `close(connection)` may be called from another thread."""
         with self._lock:
             self._open[connection] = uri, close

@@ -6,8 +6,6 @@ certificate and the roots current. The same thread reauthorizes the connections 
 closes all of these connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

@@ -6,8 +6,6 @@ delay (`source.AgentSource`). While the servers refuse its token, the proxy serv
 learn of a new deny intention.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 One thread serves one request at a time, each with a deadline. It only reads counters, so it cannot disturb the loop.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import threading
@@ -42,7 +40,7 @@ def serve_admin(address: str, stats: Callable[[], dict[str, object]]) -> str:
                     request = _read_request(sock)
                     head, body = _answer(request, sock.getsockname()[1], stats)
                     sock.sendall(head if request.startswith(b"HEAD ") else head + body)
-                except (OSError, RuntimeError):  # RuntimeError: a dict changed during iteration
+                except OSError, RuntimeError:  # RuntimeError: a dict changed during iteration
                     pass
 
     threading.Thread(target=run, name="admin", daemon=True).start()

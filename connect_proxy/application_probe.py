@@ -11,8 +11,6 @@ The probe binds its socket before it connects. A stopped application leaves conn
 does not refuse a SYN from the source port of one. Linux gives even ports to `connect` and odd ones to `bind`.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -4,8 +4,6 @@ A proxy cannot tell a client that has left from one that has finished sending. W
 write long after its client has given up.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from rostra.connect_proxy.snapshot import CONNECT_TIMEOUT_MS

@@ -11,8 +11,6 @@ source_hash is rendezvous hashing, which has the guarantees of a ring or Maglev 
 skipped with exponential backoff. If all are backing off, the one whose backoff ends first is tried anyway.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from bisect import bisect_right

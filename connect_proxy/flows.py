@@ -5,8 +5,6 @@ event loop only increments counters. A separate thread sends the counters to the
 down, they accumulate up to a limit. Reached limits are reported even if the flow log is off.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

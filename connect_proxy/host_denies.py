@@ -1,7 +1,5 @@
 """Apply host denies (`acl/host_deny.py`) to a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

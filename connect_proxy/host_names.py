@@ -4,8 +4,6 @@ Another site chooses some of these names, so a slow lookup must delay neither co
 `check_targets` setting is applied to each address, whenever it is about to be dialed.
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Callable, Iterable

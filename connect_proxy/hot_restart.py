@@ -16,8 +16,6 @@ announces each step in the proxy's configuration, instead of by a signal. This p
 in both directions.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

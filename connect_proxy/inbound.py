@@ -5,8 +5,6 @@ linked site's. `acl.intention` evaluates the intentions, as on the servers. Open
 new configuration snapshot (`Inbound.decide`), so that a deny, or the removal of an export or link, closes them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

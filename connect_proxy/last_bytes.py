@@ -5,8 +5,6 @@ still read all that has arrived. A proxy holds such bytes in three places: the f
 buffer, and the other socket's send queue, which a reset would discard.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import select

@@ -5,8 +5,6 @@ can cause (a denied connection, garbage on the public port) go through `Log.limi
 the disk. That method writes at most one line a second per event and subject, and reports how many lines it suppressed.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time
@@ -79,7 +77,7 @@ class Log:
             stream = self._stream or sys.stderr
             stream.write(self._render(rank, message, fields) + "\n")
             stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # the log's reader is gone; keep serving traffic
 
     def _render(self, rank: int, message: str, fields: dict[str, object]) -> str:

@@ -8,8 +8,6 @@ other handlers have run. A TLS handshake step costs a third of a millisecond. Su
 (`Loop.later_slow`), of which only a few run per iteration. Other threads schedule callbacks with `Loop.post`.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import os

@@ -3,8 +3,6 @@
 That module can limit a context to only one key exchange group, and in some versions only to a NIST curve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -9,8 +9,6 @@ balancer. A connection takes the first route that has an endpoint out of backoff
 check, and traffic returns to an earlier route when a backoff ends.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

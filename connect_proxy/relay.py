@@ -10,8 +10,6 @@ All links share the proxy's scratch buffers, because the event loop has one thre
 buffered in the link, and never left inside the `TlsChannel`, because `TlsChannel.finish` requires that.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select
@@ -292,7 +290,7 @@ class Link:
             sent = self._secure.send(data)  # type: ignore[union-attr]
         except BlockingIOError:
             sent = 0
-        except (OSError, TlsError):
+        except OSError, TlsError:
             self._secure_failed()
             return
         if sent < len(data):
@@ -632,7 +630,7 @@ class Link:
             else:
                 (liveness.keep_alive if side is Side.SECURE else tune)(sock)
                 code = sock.connect_ex((target.host, target.port))
-        except (OSError, ValueError, OverflowError):
+        except OSError, ValueError, OverflowError:
             code = errno.EADDRNOTAVAIL
         if code == errno.EAGAIN and target.path:  # a blocking `connect` would wait for room in the accept queue
             self._drop_plain()

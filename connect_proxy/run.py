@@ -6,8 +6,6 @@ the agent closes that pipe or dies. As a unit, it needs only the agent's HTTP ad
 SIGTERM or SIGINT, and 1, with a one-line reason, if the proxy cannot start.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -6,8 +6,6 @@ denied, they are closed after the intention's drain time. If the proxy's token i
 Open connections keep the certificates that they started with, and new connections use the new leaf and roots.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import math

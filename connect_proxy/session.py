@@ -9,8 +9,6 @@ both directions have ended and been flushed, or when either socket breaks. A `Po
 authorizes the peer and chooses the address to dial.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, NamedTuple, Protocol

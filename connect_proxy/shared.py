@@ -5,8 +5,6 @@ supervisor lists the proxies in a JSON file that maps each proxy ID to its token
 affect the connections of the other proxies.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

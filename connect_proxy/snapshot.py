@@ -6,8 +6,6 @@ The keys are a wire format shared with agents and proxies of other versions: an 
 needs a default. Every snapshot is validated on construction, so its users need not check it again.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from contextlib import suppress

@@ -9,8 +9,6 @@ and aiohttp all of asyncio. The host names of listeners are resolved in this thr
 must not block. The names that the proxy dials are followed by `host_names.py`.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import os

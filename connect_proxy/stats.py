@@ -4,8 +4,6 @@ A connection adds its byte counts to the stats when it closes. The counts of ope
 report is built, so the stats add no cost to relaying.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Final

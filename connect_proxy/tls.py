@@ -11,8 +11,6 @@ Another site's roots are valid only for its own trust domain. A server verifies 
 (`runtime/tls/anchors.py`). A client knows whom it dials, and trusts only the roots of that identity's trust domain.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Iterable, Mapping, MutableMapping
@@ -294,7 +292,7 @@ class TlsChannel:
             # SSL_shutdown, which Python calls a second time to wait for the peer's answer; with nothing fed and not
             # read this second call only says that it wants to read.
             self._object.unwrap()
-        except (ssl.SSLError, OSError):
+        except ssl.SSLError, OSError:
             pass
         return self._outgoing.read()
 

@@ -5,8 +5,6 @@ application. To keep the application from abusing those permissions, the proxy n
 socket's path, and never replaces a file that is not a socket.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -7,8 +7,6 @@ PyPI/all.zip of osv.dev. Envoy's advisories are in its Bitnami/all.zip, so run t
 CONSTRAINTS defaults to constraints.txt. Exits with 1 if a package is affected.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -5,10 +5,8 @@ the same reply. Only records that belong to the chain are taken from a recursor'
 names, or when a name repeats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rostra.dns.message import (
     TYPE_A,
@@ -22,8 +20,6 @@ from rostra.dns.message import (
     owner_is_question,
     pointer,
 )
-
-Pending = TypeVar("Pending")
 
 NAMES_MAX = 8
 #: Limit of addresses per name in the Additional section, to leave room for other names.
@@ -58,7 +54,7 @@ class AliasChain(NamedTuple):
     records: Sequence[Record]
 
 
-def follow(
+def follow[Pending](
     question: bytes,
     first: Step,
     qtype: int,

@@ -5,8 +5,6 @@ without a healthy instance is NXDOMAIN, as in Consul. A name without records of 
 answer, with an SOA in the Authority section for negative caching. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from functools import lru_cache

@@ -3,8 +3,6 @@
 This module decides which datacenters to watch and to wait for. `datacenters.py` selects the records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

@@ -5,8 +5,6 @@ A datacenter is in one of three conditions. It is *current*, or it is unreachabl
 does not: such a query fails with SERVFAIL, which resolvers do not cache as they cache NXDOMAIN.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,24 +4,19 @@ Queries for one name share a plan. They use it even if the data has changed sinc
 changes constantly would otherwise never be answered. The plan expires soon afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from rostra.runtime.concurrency.slices import ESSENTIAL, next_slice
-
-T = TypeVar("T")
 
 #: A finished plan expires this long after its first use, or after `UNUSED_S` at the latest.
 SHARED_S = 0.02
 UNUSED_S = 0.5
 
 
-class LargePlans(Generic[T]):
+class LargePlans[T]:
     """The plans that are waiting, running or recently finished. One runs at a time, so no index is built twice."""
 
     def __init__(self) -> None:
@@ -38,7 +33,7 @@ class LargePlans(Generic[T]):
 
 
 @dataclass(eq=False, repr=False)
-class LargePlan(Generic[T]):
+class LargePlan[T]:
     """One plan. `on_expiry` is called with the result of `compute`, which must not be None."""
 
     owner: LargePlans[T]

@@ -6,8 +6,6 @@ of each sender's datagrams is answered, and the rest are read and dropped until 
 answered in full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 
 from rostra.runtime.concurrency.token_bucket import TokenBucket

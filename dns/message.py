@@ -8,8 +8,6 @@ address records in the Additional section do point back to those targets.
 dnslib encodes the rare parts: SOA and TXT records, and our queries to recursors. It parses nothing here (ADR 9).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from struct import Struct

@@ -10,8 +10,6 @@ them. That suffix has two labels, so it cannot be the name of a datacenter, and 
 `web.service.east.peer.consul` names the peer `east`, whose `Lookup.datacenter` is `east.peer` for the same reason.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from itertools import dropwhile
 from typing import NamedTuple

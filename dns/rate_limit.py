@@ -5,8 +5,6 @@ longer than its query, and retries over TCP. So a real client still gets every a
 amplification.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 

@@ -7,8 +7,6 @@ recursor sends back to us is not forwarded again. The number of queries in fligh
 the letter case of the client's query.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets
@@ -116,7 +114,7 @@ class Recursor:
         except TimeoutError:
             self._silent[address] = name
             self._doubted.add(address)
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             pass
         return None
 

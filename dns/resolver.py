@@ -9,8 +9,6 @@ query for an unregistered name is answered from memory and never cached, so a fl
 Names of other datacenters take the same path, with that datacenter's source; see `datacenter_planner.py`.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """The orders in which the records of one answer are sent, for round-robin. This module does no I/O."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ queries that wait for the same data. Parked queries, queued datagrams, connectio
 packet can cause an exception that leaves this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket
@@ -436,7 +434,7 @@ def _recursor_of(config: DnsConfig) -> Recursor | None:
 def _waiting_and_lost(udp: socket.socket) -> tuple[int, int]:
     try:
         waiting, lost = _MEMINFO.unpack(udp.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))
-    except (OSError, struct.error):  # the kernel does not support SO_MEMINFO
+    except OSError, struct.error:  # the kernel does not support SO_MEMINFO
         return 0, 0
     return waiting, lost
 

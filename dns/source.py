@@ -8,8 +8,6 @@ only call that waits. While the servers are unreachable, views serve their last 
 Each linked datacenter has a `Source` of its own, which `Source.datacenters` supplies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 

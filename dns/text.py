@@ -3,8 +3,6 @@
 dnslib parses the replies. That is safe here, because only our own resolver produces them (ADR 9).
 """
 
-from __future__ import annotations
-
 from dnslib import QTYPE, RCODE, DNSRecord
 
 

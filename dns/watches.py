@@ -1,7 +1,5 @@
 """The catalog data that a resolver watches, and the cached answers that depend on it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, cast
 

@@ -5,8 +5,6 @@ another address than they asked. The transports of asyncio and uvloop have no ac
 this one uses `recvmsg` and `sendmsg` with packet information (`ip(7)`, `ipv6(7)`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from functools import lru_cache

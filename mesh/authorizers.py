@@ -4,8 +4,6 @@ The sidecar of an authorization service is *exempt* from the extensions that wou
 authorize each other form a *cycle*. No exemption is obviously safe then, so their public listeners are closed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 

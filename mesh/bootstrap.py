@@ -4,8 +4,6 @@ A refused entry does not hold back the others. A refused service-intentions entr
 call that the entry would deny. The leader and `rostra validate` follow the same plan.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Generator, Iterator, Sequence

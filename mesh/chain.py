@@ -5,11 +5,9 @@ change that makes compilation fail. All servers must reach the same decision, so
 needs a new feature level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rostra.mesh import route_defaults
 from rostra.mesh.entries import GLOBAL, EntryKey, Find, title
@@ -19,8 +17,6 @@ from rostra.mesh.kinds.routing import CLOSE_STALE, HASHING, ROUTE
 from rostra.mesh.server_names import internal_name
 from rostra.wire.errors import BadRequest
 from rostra.wire.values.durations import SECOND, format_duration
-
-T = TypeVar("T", str, int)
 
 CONNECT_TIMEOUT_NS = 5 * SECOND
 #: Targets and splits that one chain may visit; nested splitters multiply.
@@ -377,7 +373,7 @@ class _Compiler:
                 f'which is not "{self._protocol}"'
             )
 
-    def _override(self, option: str, value: T) -> T:
+    def _override[T: (str, int)](self, option: str, value: T) -> T:
         given: T = getattr(self._options, option)
         if given and given != value:
             self._overridden.add(option)

@@ -4,8 +4,6 @@ An IPv4 address has a second spelling, `::ffff:192.0.2.1`, which load balancers 
 the same result, so an IPv6 network such as `::/0` contains neither.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network, summarize_address_range
 

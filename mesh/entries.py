@@ -4,8 +4,6 @@ An entry is a plain map in the decoded form of fields.py, including `Kind` and `
 ignore case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

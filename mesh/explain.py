@@ -1,7 +1,5 @@
 """Explain why a call is allowed or denied, for `rostra intention explain` and its API route."""
 
-from __future__ import annotations
-
 from rostra.acl.intention import precedence, spelled, split_source
 from rostra.acl.permission import HttpIntention, HttpRequest, Verdict, decide_request, written_action
 from rostra.mesh.fields import Json

@@ -5,8 +5,6 @@ Older ones run it in UTF-8 mode. An expression must compile in both modes. A lit
 its UTF-8 bytes in both.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import lru_cache

@@ -9,14 +9,12 @@ Consul: "3" is a number, and one block is a list of one. The decoded form is can
 nothing: the table's names, tuples for lists, nanoseconds for durations, and no empty fields.
 """
 
-from __future__ import annotations
-
 import difflib
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from rostra.mesh.expressions import with_position
 from rostra.mesh.support import (
@@ -27,7 +25,6 @@ from rostra.wire.errors import BadRequest
 from rostra.wire.values.durations import format_duration, parse_duration
 from rostra.wire.values.pattern import whole_pattern
 
-T = TypeVar("T")
 Json = dict[str, Any]
 Path = tuple[str | int, ...]
 #: A validation rule, which yields a message for each error in a decoded value.
@@ -553,7 +550,7 @@ class Table(Type):
         return schema | ({"title": self.title} if self.title else {})
 
 
-def repeated(things: Iterable[T]) -> Iterator[T]:
+def repeated[T](things: Iterable[T]) -> Iterator[T]:
     """Yield each item that equals an earlier one."""
     seen = set()
     for thing in things:

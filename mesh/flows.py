@@ -8,8 +8,6 @@ An end at another site is named `peer:SITE/SERVICE`. The site is part of the nam
 merges it with a local service.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from operator import add
 from typing import Any, NamedTuple

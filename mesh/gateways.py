@@ -3,8 +3,6 @@
 Servers, agents and the xDS compiler all use this module. Conditions use the terms of the Kubernetes Gateway API.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

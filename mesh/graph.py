@@ -4,8 +4,6 @@ Only the entries that a change can affect are checked. Servers run this validati
 must all reach the same decision. Changing what is refused therefore needs a new feature level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from rostra.mesh.chain import STEPS_MAX, Options, chain_part, compile_chain

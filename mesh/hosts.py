@@ -1,7 +1,5 @@
 """Host names as gateways compare them: without regard to case or a trailing dot, and with the port kept apart."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

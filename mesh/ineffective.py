@@ -3,8 +3,6 @@
 Agents and the CLI refuse them in new or changed input. Restores, rollbacks and migrations copy them as they are.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Find the JWT requirements in configuration entries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.mesh.fields import Json, Path

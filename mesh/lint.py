@@ -3,8 +3,6 @@
 The response to a write includes the warnings for that entry. `rostra intention lint` checks a set of files.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import NamedTuple

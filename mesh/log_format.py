@@ -4,8 +4,6 @@ The agent expands formats itself, for both kinds of proxy. Envoy never receives 
 this allow list, none of which reads a file or the environment.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

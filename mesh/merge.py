@@ -4,8 +4,6 @@ Registrations use the snake_case names of definition files, as in the catalog. F
 lowest to highest: its own protocol, `UpstreamConfig.Defaults`, `UpstreamConfig.Overrides`, the registration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from rostra.mesh.chain import protocol_of

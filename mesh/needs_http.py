@@ -4,8 +4,6 @@ Most of them need an HTTP listener. A write is refused if it adds to the result.
 an undo, can still lose an extension: its listener is then closed (`Extension.closes_tcp`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rostra.mesh.authorizers import exempt_extensions

@@ -4,8 +4,6 @@ Segments that look like words are kept, even if they are user names. Any other s
 many segments, a final `**` replaces the excess.
 """
 
-from __future__ import annotations
-
 import re
 
 from rostra.acl.equivalents import is_denied_path

@@ -5,8 +5,6 @@ cannot be enumerated, so L7 intentions are compared on sample requests derived f
 when requests other than the samples may be affected too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import islice, product
 from typing import NamedTuple

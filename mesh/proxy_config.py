@@ -4,8 +4,6 @@ Like Consul, Rostra accepts anything there. A proxy ignores invalid keys, and th
 them. Keys are read in any letter case.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator
@@ -42,7 +40,7 @@ class _Objects(Type):
 
         try:
             found = json.loads(f"[{LONG_TEXT.read(given, at) or ''}]")
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             found = [None]
         return (
             tuple(found)

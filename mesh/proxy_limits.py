@@ -1,7 +1,5 @@
 """The limits that a proxy can reach, under the names that flows, `proxy status` and `mesh check` give them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 HEADERS_MAX = 1000

@@ -5,8 +5,6 @@ something that was not recorded, both the best and the worst case are evaluated.
 is reported as unknown.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Calculations for canary rollouts: shifted splitter weights, traffic within a time window, and rollback limits."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence

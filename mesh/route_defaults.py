@@ -5,8 +5,6 @@ override those of proxy-defaults. Each timeout is chosen by itself. The retry se
 route's own conditions are never mixed with those of a default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

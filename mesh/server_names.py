@@ -11,8 +11,6 @@ To reach a named port through a gateway, a caller appends a dot and the port's o
 `connect_proxy/snapshot.py`). The gateway routes by the whole name, and the sidecar reads only the port's part.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 #: RFC 1035, 2.3.4.

@@ -4,8 +4,6 @@ The permissions are compared by their paths and methods alone. So an intention m
 JWTs or regular expressions leave no such request, but none is missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 `unapplied.py` lists the declarations, and derives refusals and warnings from them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Flag, auto

@@ -4,8 +4,6 @@ A required protection is *refused* if the document alone shows that it cannot be
 The agent or the CLI refuses it: servers must accept what older releases stored. Other fields cause warnings.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -5,8 +5,6 @@ need no allocation, and are the same on every host. If two names hash to the sam
 registration keeps it, and the other gets a second hash.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from hashlib import blake2b

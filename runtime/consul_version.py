@@ -3,8 +3,6 @@
 The default is "1.8", or "1.22" if the program was started under the name `consul`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

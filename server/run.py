@@ -7,8 +7,6 @@ Exit statuses:
 - 1: the server cannot start, for example because a port is in use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

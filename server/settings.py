@@ -1,7 +1,5 @@
 """The settings of a server process. They come from flags, or as msgpack over a socket from the agent that spawns it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from typing import Any
 

@@ -3,8 +3,6 @@
 `rostra doctor` runs them too.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 
@@ -70,7 +68,7 @@ def stored_peers(directory: Path) -> list[str]:
     """Return the "host:port" of the other servers in the Raft log and snapshot, as far as those can be read."""
     try:
         found = look(directory, tries_locks=False)
-    except (OSError, RostraError):
+    except OSError, RostraError:
         return []
     return [host_port(one.host, one.port) for one in found.members if one.id != found.node_id]
 

@@ -1,14 +1,11 @@
 """Fixtures and settings that apply to every test, however the run was started."""
 
-from __future__ import annotations
-
 import ast
 import gc
 import inspect
 import signal
 import sys
 from collections.abc import AsyncIterator, Callable
-from functools import partial
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
@@ -38,8 +35,6 @@ clock.install()
 def pytest_configure(config: pytest.Config) -> None:
     sys.dont_write_bytecode = False  # or every worker would rewrite the assertions of all files in every run
     gc.set_threshold(20_000)
-    if sys.version_info < (3, 12):
-        ast.parse = partial(_without_collections, ast.parse)  # type: ignore[assignment]
     # Hypothesis has no deadlines, because timing depends on the machine's load. Every run tries the same examples,
     # unless it has --hypothesis-seed=N.
     is_fixed = config.getoption("hypothesis_seed", None) is None

@@ -5,8 +5,6 @@ file ends with a *seal*: an empty gzip member whose comment is the SHA-256 of ev
 Consul's `snapshot inspect` read such a file normally.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json

@@ -3,8 +3,6 @@
 A block is small enough to be encoded or decoded without stalling the event loop. zlib's checksum detects damage.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator
 from itertools import islice

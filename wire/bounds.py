@@ -5,8 +5,6 @@ The limits keep a command out of the Raft log if a server could fail to apply it
 input.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any

@@ -4,8 +4,6 @@ On the wire a caller is a map, whose unknown keys are ignored so that keys can b
 alone, as the verb "fetch" sends it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from rostra.wire.bounds import DATACENTER_CHARS_MAX

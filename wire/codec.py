@@ -7,20 +7,16 @@ sender requested. The type checks are built once per type from its annotations, 
 Raft log entry.
 """
 
-from __future__ import annotations
-
 import functools
 import types
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import NODEFAULT, structs
 
 from rostra.wire.errors import BadRequest
 from rostra.wire.reasons import Reason
-
-R = TypeVar("R", bound=tuple[object, ...])
 
 Check = Callable[[Any], object]
 #: (the accepted exact types, or None for any; a function that checks and converts the items, or None)
@@ -87,7 +83,7 @@ class Vocabulary:
         """
         try:
             decode = self.decoders[kind]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             raise Unknown(
                 f"unknown kind {kind!r}: is the other side of a newer version?", Reason.UNKNOWN_REQUEST
             ) from None
@@ -109,7 +105,7 @@ def _read_fields(
     for name, value in fields.items():
         try:
             accepted, inside = shapes[name]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             if (error := unknown(name)) is not None:
                 raise error from None
             continue
@@ -124,7 +120,7 @@ def _read_fields(
     return values
 
 
-def decode_row(row_type: type[R], fields: object, what: str, **fixed: object) -> R:
+def decode_row[R: tuple[object, ...]](row_type: type[R], fields: object, what: str, **fixed: object) -> R:
     """Build a row from the map of fields that a peer sent. Raises BadRequest.
 
     Values that are passed as keyword arguments override the peer's.

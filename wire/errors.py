@@ -6,8 +6,6 @@ prints the HTTP response. `message` is written for the operator: what failed, wh
 is for code: see `reasons.py`.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Self
 
 from rostra.wire.reasons import Reason, received_reason

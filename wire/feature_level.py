@@ -10,10 +10,7 @@ Nodes and linked sites below OLDEST_LEVEL are refused in the hello, so only stor
 The setting `max_feature_level` *holds* a node at a level, so that a release of that level can still read its data.
 """
 
-from __future__ import annotations
-
 import functools
-import inspect
 import re
 import typing
 from collections.abc import Iterable, Mapping
@@ -79,8 +76,6 @@ class Since:
 @functools.cache
 def newer_fields(cls: type) -> Mapping[str, int]:
     """Return the fields of a command or row that older versions lack, each with its feature level."""
-    if not any("Since(" in str(inspect.get_annotations(base)) for base in cls.__mro__):
-        return {}  # evaluating the annotations of all commands would slow the start
     hints = typing.get_type_hints(cls, include_extras=True)
     return {
         name: mark.level

@@ -1,7 +1,5 @@
 """`Outcome`, the Future-like interface to which the result of an RPC request or a Raft proposal is delivered."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 

@@ -1,7 +1,5 @@
 """Declares that an RPC method or a command is meant for the server on the calling agent's own host."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

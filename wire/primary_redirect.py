@@ -5,8 +5,6 @@ federation that recognizes another one responds with a *redirect*. The agent fol
 that it named has certainly not applied the write. Independent sites ignore the name.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from rostra.wire.caller import Caller

@@ -6,8 +6,6 @@ which have no flags and no rows. The receiver's timeout applies to each chunk, n
 Writes and read barriers wait for any large write before them. A server reports its progress in its replies to pings.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

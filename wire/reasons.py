@@ -1,7 +1,5 @@
 """The reasons of errors. Code that treats one error specially tests `error.reason`, never the message."""
 
-from __future__ import annotations
-
 from enum import StrEnum, auto
 
 

@@ -23,11 +23,9 @@ Credit is the flow control. The server starts each stream with credit for CREDIT
 at most CREDIT_CHUNKS * CHUNK_BYTES of a server's memory. An upload starts without credit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from rostra.wire.bounds import is_node_name
 from rostra.wire.codec import Unknown
@@ -44,8 +42,6 @@ from rostra.wire.transport.frames import (
     unpack_first,
     unpack_request,
 )
-
-T = TypeVar("T")
 
 PROTOCOL_VERSION = 1
 CHUNK_BYTES = 64 << 10
@@ -275,9 +271,6 @@ class ByteStream(Stream):
         self._sending._wake()
 
 
-S = TypeVar("S", bound=Stream)
-
-
 class RpcClient:
     """The client side of an RPC connection.
 
@@ -344,7 +337,7 @@ class RpcClient:
         self._next_id += 1
         return self._open(ByteStream(self, self._next_id), verb, arguments)
 
-    def _open(self, stream: S, verb: str, arguments: Sequence[object]) -> S:
+    def _open[S: Stream](self, stream: S, verb: str, arguments: Sequence[object]) -> S:
         if not self._connection.open:
             stream._end(Lost())
             return stream
@@ -371,7 +364,7 @@ class RpcClient:
             message = self.decode(payload)
             request_id = message[0]
             kind = message[1]
-        except (ValueError, TypeError, IndexError):
+        except ValueError, TypeError, IndexError:
             self._connection.abort("malformed answer")
             return
         if kind == "rows":
@@ -535,7 +528,7 @@ async def _allow() -> None:
     """Authorize a stream that needs no permission."""
 
 
-async def _soon(moved: Awaitable[T], why_not: str) -> T:
+async def _soon[T](moved: Awaitable[T], why_not: str) -> T:
     try:
         async with asyncio.timeout(STALL_S):
             return await moved

@@ -1,7 +1,5 @@
 """Auth methods, binding rules and logins: `/v1/acl/auth-method`, `binding-rule`, `login`, `logout` and `oidc/`."""
 
-from __future__ import annotations
-
 import uuid
 
 from rostra.agent.api.acl.lookups import id_to_update, row_of, rows_of, uuid_in

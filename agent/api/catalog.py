@@ -1,7 +1,5 @@
 """`/v1/catalog/`: reads of nodes and services, and external registration without an agent."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """`?merge-central-config`: merges proxy-defaults and service-defaults into the proxy registrations in a response."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from rostra.agent.cluster.caching.row_set import Rendering

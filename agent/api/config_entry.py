@@ -4,8 +4,6 @@ As in Consul, an entry that cannot be decoded is 400, and an invalid one is 500.
 line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

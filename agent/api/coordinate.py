@@ -1,7 +1,5 @@
 """`/v1/coordinate/`: network coordinates, whose distances estimate round-trip times between nodes."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from rostra.agent.api import no_dc_route

@@ -1,7 +1,5 @@
 """Lets a migration copy Consul's objects as they are, including the fields that the API otherwise assigns."""
 
-from __future__ import annotations
-
 import uuid
 
 from rostra.agent.http.routing import Request

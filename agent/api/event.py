@@ -1,7 +1,5 @@
 """`/v1/event/`: fires user events, and lists the events whose filters match this node."""
 
-from __future__ import annotations
-
 import re
 import sys
 import uuid

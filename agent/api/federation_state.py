@@ -3,8 +3,6 @@
 Nothing is stored for these routes. They read the catalog and the imported gateways.
 """
 
-from __future__ import annotations
-
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import read_parameters

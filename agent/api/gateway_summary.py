@@ -6,8 +6,6 @@ expiry from a TLS handshake with the listener. A failed handshake also reveals a
 certificate. The agent connects only to the addresses of cluster members.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The agent applies filters such as `?passing` itself, to the query results that i
 check status and `?node-meta`. The agent applies those too, because a peer's imports send all rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -3,8 +3,6 @@
 Check-and-set and locking are implemented in the servers' state machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

@@ -4,12 +4,11 @@ A response depends on the client's cursor, so a server computes each one. Betwee
 token wait on one watch of the prefix's index. The agent holds no keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time
 from contextlib import suppress
+from typing import Any
 
 import orjson
 
@@ -77,7 +76,7 @@ async def _read_page(request: Request, agent: Agent, asked: ChangesRequest) -> C
     return await agent.servers.call(KV_CHANGES, asked, caller=request.caller)
 
 
-async def _wait_beyond(watch: Live[object], index: int, deadline: float) -> None:
+async def _wait_beyond(watch: Live[Any], index: int, deadline: float) -> None:
     """Wait until the watch passes `index` or goes back, or until the deadline. Raises the watch's error."""
     epoch = watch.epoch
     has_time = await watch.ready(deadline - time.monotonic())

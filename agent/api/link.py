@@ -1,7 +1,5 @@
 """`/v1/link`: makes, shows and removes the links to other datacenters. Consul has no equivalent."""
 
-from __future__ import annotations
-
 import json
 
 from rostra.agent.cluster.interface import Key, Row
@@ -19,8 +17,7 @@ from rostra.server.state.engine.rows import read_row
 from rostra.server.state.federation.link import LinkRow, Links
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
-from rostra.wire.methods import Method, Reply, RequestOf
-from rostra.wire.methods import Request as Arguments
+from rostra.wire.methods import Method, RequestOf
 from rostra.wire.methods.links import LINK_ACCEPT, LINK_ESTABLISH, LINK_REMOVE, LINK_TOKEN_CREATE, LinkTokenRequest
 from rostra.wire.values.address import host_port
 from rostra.wire.values.durations import MILLISECOND
@@ -84,7 +81,7 @@ async def remove(request: Request, agent: Agent) -> Response:
     return json_response(True, headers={header: json.dumps(lines) for header, lines in lists.items() if lines})
 
 
-async def call_once(
+async def call_once[Arguments, Reply](
     agent: Agent, method: Method[Arguments, Reply], arguments: RequestOf[Arguments], caller: Caller
 ) -> Reply:
     """Call a method that must not be repeated."""

@@ -1,7 +1,5 @@
 """`/v1/internal/link-diagnosis`: the health of links, for `rostra doctor`, `rostra link status` and the web UI."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rostra.acl.authorizer import Authorizer
@@ -131,7 +129,7 @@ async def _secondaries(agent: Agent, primary: str) -> list[str] | None:
             found = await site.results.fetch(Links())
         rows = [read_row(LinkRow, row) for row in list(found.rows.values())[:LINKS_MAX]]
         return [str(row.name)[:64] for row in rows if row.is_datacenter and row.primary == primary]
-    except (RostraError, TimeoutError, TypeError, ValueError):
+    except RostraError, TimeoutError, TypeError, ValueError:
         return None
 
 

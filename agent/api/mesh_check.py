@@ -1,7 +1,5 @@
 """`/v1/internal/mesh-check`: what `rostra mesh check` and the web UI need to know about calls across sites."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """`/v1/rostra/openapi.json`: the OpenAPI description, which `make docs` generates from the routes' declarations."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`/v1/peering`: makes, shows and deletes peerings, and lists the exported and imported services."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import orjson

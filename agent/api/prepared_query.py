@@ -7,8 +7,6 @@ its `Failover` in turn, and returns the first that has one.
 Agents never receive a query's `Token`, so every query runs with its caller's token. With ACLs, a new one is refused.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import random
 import re
@@ -330,7 +328,7 @@ def _instance_json(row: Row) -> dict[str, object]:
 _INSTANCES = Shape(lambda key, row: _instance_json(row))
 
 
-async def _find(request: Request, definitions: RowSet[object]) -> QueryRow:
+async def _find(request: Request, definitions: RowSet[Any]) -> QueryRow:
     with as_status_500():
         query = await computed(lambda: definitions_in(definitions).find(request.params["query"]))
     if query is None:

@@ -4,8 +4,6 @@ The change may add the protection, or take away the protocol that it needs. This
 `mesh/needs_http.py` needs, with the writer's token.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import suppress

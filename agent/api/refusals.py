@@ -1,7 +1,5 @@
 """The routes that list what is refused: registrations that the servers do not accept, and traffic in the datacenter."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

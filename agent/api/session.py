@@ -3,8 +3,6 @@
 Error messages and HTTP statuses must match Consul's, because clients such as Patroni compare them.
 """
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

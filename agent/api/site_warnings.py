@@ -3,8 +3,6 @@
 Such a write is accepted, because the link or the export may follow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
 from rostra.agent.cluster.interface import Key, Row

@@ -5,15 +5,13 @@ compression. An uploaded archive is kept in an unnamed temporary file until it i
 the servers. An archive contains every key and value, so all routes need `acl:write`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import tempfile
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any
 
 from rostra.agent.api.config_entry import as_header
 from rostra.agent.cluster.membership.node_settings import data_dir
@@ -30,7 +28,6 @@ from rostra.wire.methods import StreamMethod
 from rostra.wire.methods.backup import SNAPSHOT_PREVIEW, SNAPSHOT_RESTORE, SNAPSHOT_SAVE, RestoreRequest, TokenLoss
 from rostra.wire.transport.frames import unpack
 
-T = TypeVar("T")
 #: How many objects of each list the warning of a restore names.
 WARNED_MAX = 12
 
@@ -55,7 +52,7 @@ async def save(request: Request, agent: Agent) -> Response:
     return Response(headers=headers, pieces=_archived(state, ArchiveWriter(origin)))
 
 
-async def _archived(state: AsyncGenerator[bytes, None], writer: ArchiveWriter) -> AsyncGenerator[bytes, None]:
+async def _archived(state: AsyncGenerator[bytes], writer: ArchiveWriter) -> AsyncGenerator[bytes]:
     async with aclosing(state):
         yield await asyncio.to_thread(writer.begin)  # it may have to import tarfile
         async for data in _gathered(state):
@@ -116,7 +113,7 @@ def _loss_json(loss: TokenLoss) -> dict[str, object]:
     }
 
 
-async def _upload(request: Request, agent: Agent, method: StreamMethod[RestoreRequest, T]) -> T:
+async def _upload[T](request: Request, agent: Agent, method: StreamMethod[RestoreRequest, T]) -> T:
     """Verify the archive in the request's body, and send its state to the servers."""
     assert request.pieces is not None
     force = request.query.flag("force")
@@ -159,7 +156,7 @@ async def _gathered(pieces: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     yield b"".join(gathered)
 
 
-async def _in_thread(pieces: Iterator[T]) -> AsyncIterator[T]:
+async def _in_thread[T](pieces: Iterator[T]) -> AsyncIterator[T]:
     end = object()
     while (piece := await asyncio.to_thread(next, pieces, end)) is not end:
         yield piece  # type: ignore[misc]

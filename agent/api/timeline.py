@@ -1,7 +1,5 @@
 """`/v1/rostra/timeline` and `/v1/rostra/health-history/`: what changed, in the order of time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import aclosing
 

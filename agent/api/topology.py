@@ -5,11 +5,10 @@ transparent proxies and native services, the links are derived from intentions. 
 traffic instead.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import Any
 
 from rostra.acl.intention import ANY, decide
 from rostra.agent.api.config_entry import reads_service
@@ -76,7 +75,7 @@ class _Mesh:
         self._checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)
         self._services: dict[str, _Service] = {}
 
-    async def load(self, instances: RowSet[object], checks: RowSet[object], intentions: RowSet[object]) -> None:
+    async def load(self, instances: RowSet[Any], checks: RowSet[Any], intentions: RowSet[Any]) -> None:
         self._checks = await checks_by_owner(checks)
         async for (source, destination), row in intentions:
             self._intentions[source, destination.lower()] = read_row(IntentionRow, row)

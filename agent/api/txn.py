@@ -5,8 +5,6 @@ Errors that do not depend on the stored state are detected here, with the same m
 transaction bypasses the Raft log: a server answers it in the requested consistency mode.
 """
 
-from __future__ import annotations
-
 import binascii
 from collections.abc import Callable, Sequence
 from typing import Any

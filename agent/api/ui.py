@@ -1,9 +1,8 @@
 """`/v1/internal/ui/`: summaries of all nodes and services, as Consul's web UI requests them."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping
+from typing import Any
 
 from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.agent.cluster.interface import Row
@@ -166,7 +165,7 @@ async def metrics_proxy(request: Request, agent: Agent) -> Response:
     raise HttpError(404, "Metrics proxy is not enabled")
 
 
-async def checks_by_owner(found: RowSet[object]) -> defaultdict[tuple[str, str], list[CheckRow]]:
+async def checks_by_owner(found: RowSet[Any]) -> defaultdict[tuple[str, str], list[CheckRow]]:
     """Group checks by their node and service ID, which is "" for a check of the node itself."""
     checks: defaultdict[tuple[str, str], list[CheckRow]] = defaultdict(list)
     async for _, row in found:
@@ -175,7 +174,7 @@ async def checks_by_owner(found: RowSet[object]) -> defaultdict[tuple[str, str],
     return checks
 
 
-async def _on_nodes(rows: RowSet[object]) -> Mapping[str, list[Row]]:
+async def _on_nodes(rows: RowSet[Any]) -> Mapping[str, list[Row]]:
     found: defaultdict[str, list[Row]] = defaultdict(list)
     async for key, row in rows:
         found[key[0]].append(row)

@@ -4,8 +4,6 @@ The UI does not watch the large list of services. It watches the short list of f
 again when those checks change.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 import msgpack

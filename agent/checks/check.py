@@ -3,8 +3,6 @@
 This module does no I/O. `agent/registration/check_runner.py` passes in the results of probes, and owns the timers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ the socket's group. Exit statuses mean the same as for scripts. The engine canno
 one that exceeds the timeout keeps running in its container.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ declares which checks an Envoy exposes, and `agent/registration/check_runner.py`
 Checks over TLS are not exposed, and connect directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ are delayed by at most two minutes. As a result, a flapping check causes few wri
 This module does no I/O. `agent/registration/check_runner.py` passes in the results and the time, and owns the timer.
 """
 
-from __future__ import annotations
-
 import math
 
 from msgspec import Struct

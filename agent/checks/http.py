@@ -6,8 +6,6 @@ client. Responses are parsed in time slices (`wire/transport/scheduler.py`), so 
 loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re

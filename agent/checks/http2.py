@@ -4,8 +4,6 @@
 The h2 library implements the protocol. This module does the IO, and limits how much is read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import ssl

@@ -5,8 +5,6 @@ To add a type, add an entry to `KINDS`. Definitions (`agent/definitions/definiti
 of an unknown type, which a newer version may have stored, is never run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct

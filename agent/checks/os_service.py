@@ -1,7 +1,5 @@
 """The OS service check, which passes while a systemd unit is active."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

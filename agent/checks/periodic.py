@@ -3,8 +3,6 @@
 `agent/registration/check_runner.py` keeps one task or deadline per check, and applies the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -5,8 +5,6 @@ kills the script when the agent's end of that socket closes. The wrapper is star
 spawning a process would block the event loop too long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

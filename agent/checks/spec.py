@@ -4,8 +4,6 @@ All types share this one flat class, so that the agent can read checks that anot
 `agent/definitions/definition.py` builds specs from definitions. `kinds.py` lists the fields that each type uses.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 TIMEOUT_DEFAULT_S = 10.0

@@ -3,8 +3,6 @@
 A TCP check passes when a connection to host:port opens within the timeout, with TLS if the check asks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -140,7 +138,7 @@ def _service_port(name: str) -> int:
     """
     try:
         return socket.getservbyname(name.lower(), "tcp")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         known = _SERVICES.get(name.lower())
         if known is None:
             raise ValueError(f"dial tcp: address tcp/{name}: unknown port") from None

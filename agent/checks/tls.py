@@ -1,7 +1,5 @@
 """The TLS contexts of HTTP, gRPC, HTTP/2 and TCP checks. All checks of the process share them."""
 
-from __future__ import annotations
-
 import ssl
 from functools import lru_cache
 from typing import NamedTuple

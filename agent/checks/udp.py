@@ -1,7 +1,5 @@
 """The UDP check: send a datagram to host:port. A refusal is critical, but silence passes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

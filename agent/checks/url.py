@@ -4,8 +4,6 @@ Brackets around an IPv4 address are accepted, ports must be numbers, and a relat
 that sent it. Passwords and the values of the query are masked in all messages.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import quote, unquote, urljoin
 

@@ -5,8 +5,6 @@ as JSON. On failure it prints one line and exits with status 1. That line has on
 the text of an SDK's error may quote credentials. A failure after some addresses were found is ignored.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -9,8 +9,6 @@ Whether a new connection may undo results that the agent has already seen is a s
 So is the deadline of lock holders, which trusts no ping: see `lease.py`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from enum import IntEnum

@@ -4,10 +4,8 @@
 `Store`.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, Literal, NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -18,14 +16,12 @@ from rostra.server.state.engine.protocols import Command, Query
 from rostra.server.state.engine.rows import WireRow
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.errors import RostraError
-from rostra.wire.methods import Method, Reply, Request, RequestOf, StreamMethod
+from rostra.wire.methods import Method, RequestOf, StreamMethod
 from rostra.wire.outcome import Outcome
 
 Key = str | tuple[str, ...]
 Row = tuple[Any, ...]
 Mode = Literal["default", "consistent", "stale"]
-Result = TypeVar("Result")
-R = TypeVar("R", covariant=True)
 
 
 class Read(NamedTuple):
@@ -36,7 +32,7 @@ class Read(NamedTuple):
     wants_rules: bool = False
 
 
-class ReadAnswer(Struct, Generic[R]):
+class ReadAnswer[R](Struct):
     """The result of running a query once. `rows` come in any order.
 
     `watch_keys` are 64-bit hashes that identify the data that the query read. `hides` is true if ACLs hid some rows.
@@ -73,7 +69,7 @@ class Barrier(Struct, frozen=True):
     is_behind: bool = False
 
 
-class Delta(Struct, Generic[R], frozen=True):
+class Delta[R](Struct, frozen=True):
     """One message of a watch: the rows that changed, in any order, and the keys of the removed rows.
 
     - `full` marks the first message of a complete result, which replaces all rows.
@@ -105,7 +101,9 @@ class Servers(Protocol):
     #: The hello of the latest connection.
     server_hello: dict[str, object]
 
-    async def write(self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = 10.0) -> Result:
+    async def write[Result](
+        self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = 10.0
+    ) -> Result:
         """Apply `command` exactly once, even across leader changes, and return its result. Raises RostraError."""
 
     def begin_write(self, kind: str, args: Mapping[str, object], caller: Caller, outcome: Outcome) -> bool:
@@ -115,7 +113,7 @@ class Servers(Protocol):
         caller must then use `write`.
         """
 
-    async def read(self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
+    async def read[R](self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
         """Evaluate `query` on a server whose index is at least `min_index`. Raises RostraError."""
 
     async def fetch(self, mode: Mode, reads: Sequence[Read], first_came: float) -> tuple[Barrier, list[Fetched]]:
@@ -142,12 +140,12 @@ class Servers(Protocol):
         applies only to changes of tokens, so the barrier must not be used for cached rows.
         """
 
-    def watch(self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
+    def watch[R](self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
         """Yield the result of `query`, and then each change, forever. After a reconnect, start again with a full
         result.
         """
 
-    async def call(
+    async def call[Request, Reply](
         self,
         method: Method[Request, Reply],
         args: RequestOf[Request],
@@ -162,15 +160,15 @@ class Servers(Protocol):
         first attempt may have taken effect.
         """
 
-    def download(
+    def download[Request, Reply](
         self, method: StreamMethod[Request, Reply], args: RequestOf[Request], *, caller: Caller = ANONYMOUS
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Stream bytes from a server. Raises Lost if the connection is lost.
 
         A read with arguments is retried until its first bytes arrive, unless it is meant for this host's server.
         """
 
-    async def upload(
+    async def upload[Request, Reply](
         self,
         method: StreamMethod[Request, Reply],
         args: RequestOf[Request],

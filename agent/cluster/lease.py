@@ -7,12 +7,11 @@ blocking query learns of changes from a watch, so its lease is renewed only if t
 `wire/conventions/lock_timing.py` has the duration, and its relation to the time for which servers close a lost lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import Any
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.entries import Entry
@@ -98,7 +97,7 @@ class WatchLease:
         self._token = token
         self._index = index
         self.started_at = lease.started_at
-        self._reads: dict[Query[object], Entry[object]] = {}
+        self._reads: dict[Query[object], Entry[Any]] = {}
         self._reading: asyncio.Task[None] | None = None
 
     def renew(self, parts: Sequence[Query[object]], now: float) -> None:

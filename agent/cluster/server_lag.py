@@ -6,8 +6,6 @@ highest index that this agent has seen, or a leader confirms its state. The seco
 A server that is behind answers no read and no watch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

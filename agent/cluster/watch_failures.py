@@ -1,7 +1,5 @@
 """Tells a watch that is broken from one that only waits for the servers."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from rostra.runtime.observability.tracebacks import describe

@@ -1,7 +1,5 @@
 """The settings that decide access: `acl.enabled`, `acl.default_policy` and `default_intention_policy`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

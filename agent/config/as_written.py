@@ -1,7 +1,5 @@
 """Reads configuration files and keeps their settings as written, so that `rostra migrate` can copy them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ They get the same validation as in the API, so that `rostra validate` reports th
 keys, so they are kept as secrets, in JSON. `rules.py` imports this module only if one of them is set.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

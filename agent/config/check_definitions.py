@@ -4,8 +4,6 @@
 (`agent/definitions/definition.py`), and adds the position of each error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -8,8 +8,6 @@ Rules that are stricter than in an earlier release also belong here. Servers val
 so a new rule there would make them refuse older snapshots.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Container, Iterator
@@ -160,7 +158,7 @@ def _of_keys(keys: Json) -> list[FieldError]:
         else:
             found = json.loads(base64.b64decode(keys["Local"]["JWKS"]))["keys"] if "JWKS" in keys["Local"] else None
             is_usable = found is None or any(all(map(key.get, _OF_KEY.get(key["kty"], "?"))) for key in found)
-    except (ValueError, AttributeError, LookupError, TypeError, RecursionError):
+    except ValueError, AttributeError, LookupError, TypeError, RecursionError:
         is_usable = False
     why = (
         "URI has no host, or no valid port"
@@ -180,12 +178,12 @@ def _of_certificate(entry: Json) -> list[FieldError]:
         return [FieldError("Certificate holds a private key: give that in PrivateKey alone", ("Certificate",))]
     try:
         public = x509.load_pem_x509_certificate(entry["Certificate"].encode()).public_key()
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         return [FieldError("failed to parse certificate PEM", ("Certificate",))]
     try:
         # Nothing is signed with it here, and to validate a large key of RSA takes seconds.
         key = load_pem_private_key(entry["PrivateKey"].encode(), None, unsafe_skip_rsa_key_validation=True)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return [FieldError("failed to parse private key PEM; it must have no password", ("PrivateKey",))]
     if key.public_key() != public:
         return [FieldError("the private key is not that of the certificate", ("PrivateKey",))]
@@ -209,7 +207,7 @@ def _error_in_chain(chain: str) -> str:
         has_name = bool(leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)) or any(
             one.oid == x509.SubjectAlternativeName.oid for one in leaf.extensions
         )
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension:
         return "failed to parse certificate PEM"
     curve = key.curve.name if isinstance(key, ec.EllipticCurvePublicKey) else ""
     if not isinstance(key, rsa.RSAPublicKey | ed25519.Ed25519PublicKey) and curve not in _CURVES:

@@ -9,8 +9,6 @@ docs/reference/configuration.md shows this table, and a test compares the two. T
 `agent/settings/table.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

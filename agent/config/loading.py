@@ -4,8 +4,6 @@ Unknown keys are errors. Definitions are passed on as plain maps (`Definition`).
 lists and maps of strings. The HCL parser is imported only if there is a file to read.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

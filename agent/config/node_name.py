@@ -4,8 +4,6 @@ A server's name is part of the Raft configuration. A client's name is in its cer
 under another name only with the cluster secret. Unreadable files are ignored here: the startup checks report them.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping

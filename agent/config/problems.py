@@ -3,18 +3,15 @@
 `loading.py` fills it from flags and files, and `rules.py` validates the settings against each other.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from rostra.agent.definitions.values import TOKEN, Kind
 from rostra.agent.settings.table import SETTINGS, Definition
 from rostra.agent.settings.tolerant import Unusable
 from rostra.agent.settings.writers import Writer
 
-_T = TypeVar("_T")
 #: Returned in place of a value whose problem has been reported.
 BAD = object()
 
@@ -125,7 +122,7 @@ class LoadState:
         """Note a file or directory for `auto_reload_config`. Call it before reading, so that no change is missed."""
         self.sources.setdefault(path, stamp(path))
 
-    def convert(self, read: Callable[[_T], object], kind: Kind, raw: _T, where: str, key: str) -> object:
+    def convert[T](self, read: Callable[[T], object], kind: Kind, raw: T, where: str, key: str) -> object:
         try:
             return read(raw)
         except Unusable as e:

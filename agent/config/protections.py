@@ -5,8 +5,6 @@ only if the agent would really be less protected. `tolerated.py` spares a node t
 before its upgrade.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator
@@ -62,7 +60,7 @@ def _text_unless_set_aside(path: str) -> str:
         return ""
     try:
         return inputs.read_text(path, _CHARS_MAX)
-    except (OSError, inputs.InputError):
+    except OSError, inputs.InputError:
         return ""
 
 

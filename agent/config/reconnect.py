@@ -1,7 +1,5 @@
 """Warnings about `reconnect_timeout`, which applies on servers, and `advertise_reconnect_timeout`, on clients."""
 
-from __future__ import annotations
-
 from rostra.agent.config.problems import LoadState
 from rostra.wire.conventions.reconnect_timeout import REBOOT_S
 

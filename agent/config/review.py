@@ -4,8 +4,6 @@ The files go through the agent's own loader, so the results are those of a real 
 settings table, from `ignored.py`, and from the loader's errors and warnings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple

@@ -5,8 +5,6 @@ Service and check definitions are validated by `check_definitions.py`, which is 
 definitions.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

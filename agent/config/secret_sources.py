@@ -5,8 +5,6 @@ never a valid value, so existing configurations keep their meaning, which a spec
 Error messages never contain the secret.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from typing import Any

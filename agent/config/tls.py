@@ -1,7 +1,5 @@
 """Validate the TLS settings and certificate files of the HTTPS port and the gRPC port, if those ports are enabled."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple

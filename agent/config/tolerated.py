@@ -4,8 +4,6 @@ An upgrade must not stop a node. So its first start under this release records t
 keeps starting with those, while `rostra doctor` fails. Any other is an error, as on a new node.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -47,5 +45,5 @@ def _is_tolerated(data_dir: Path, name: str) -> bool:
         return os.fsencode(name) in (data_dir / FILE_NAME).read_bytes().splitlines()
     except FileNotFoundError:
         return (data_dir / "format").exists()
-    except (OSError, ValueError):  # usually, this user may not read the data directory
+    except OSError, ValueError:  # usually, this user may not read the data directory
         return True

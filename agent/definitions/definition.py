@@ -5,8 +5,6 @@ until `agent/registration/local.py` assigns a port. The keys of user-defined map
 config) are kept as written. Errors that Consul also reports have Consul's wording. `schema.py` lists the fields.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterator, Mapping

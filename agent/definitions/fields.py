@@ -4,8 +4,6 @@ The first error raises DecodeError. A definition may have been converted from HC
 as that object, and 80.0 as an integer. Other request bodies are plain JSON, in which neither is accepted.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache

@@ -3,8 +3,6 @@
 Registrations at an agent, in the catalog and in transactions all use these rules.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 

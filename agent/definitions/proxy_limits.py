@@ -4,8 +4,6 @@
 build a snapshot for every proxy that it accepts. Proxies that an earlier release stored are not checked.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator
@@ -75,7 +73,7 @@ def _problems(row: ServiceRow, bind_address: str) -> Iterator[str]:
         )
     try:
         port = int(config.get("bind_port") or 0)
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         yield "Proxy.Config.bind_port must be a port number"
         return
     host = str(config.get("bind_address") or "")

@@ -1,7 +1,5 @@
 """Report the settings of one proxy that it does not apply, by the declarations of `mesh/support.py`. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property

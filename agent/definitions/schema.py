@@ -4,8 +4,6 @@ Configuration files, request bodies, catalog registrations and the CLI all read 
 lists the fields that each check type needs. Field names ignore case and underscores.
 """
 
-from __future__ import annotations
-
 from rostra.agent.definitions import types
 from rostra.mesh import proxy_config
 from rostra.mesh.fields import Field, Many, MapOf, Table, Type

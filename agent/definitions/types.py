@@ -3,8 +3,6 @@
 Types are strict here, whereas configuration entries accept "3" as a number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

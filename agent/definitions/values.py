@@ -4,8 +4,6 @@ A parser raises TypeError for a value of the wrong type, and ValueError with a m
 adds the position.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 from collections.abc import Callable
@@ -175,7 +173,7 @@ def _secret_key(value: object) -> Secret:
     for secret in secrets:
         try:
             raw = binascii.a2b_base64(secret.strip().encode("ascii"), strict_mode=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             raw = b""
         if len(raw) not in (16, 24, 32):
             raise ValueError(

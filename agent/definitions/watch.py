@@ -4,8 +4,6 @@ The flags of `rostra watch` and a file's `watches` describe the same object (`WA
 Consul's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

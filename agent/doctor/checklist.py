@@ -3,8 +3,6 @@
 An open item is a note and never a failure: each setting is valid, and scripts rely on the exit status of `doctor`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Each probe runs in its own thread, so a probe that hangs does not delay the others.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

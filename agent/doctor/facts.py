@@ -4,8 +4,6 @@ A fact is None if the thing is absent, or if its probe failed or timed out. In t
 `Facts.unfinished`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

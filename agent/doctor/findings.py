@@ -6,8 +6,6 @@ failed, it is reported as skipped. A test that lacks the facts it needs does not
 reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Nothing is changed: the disk test writes to an unnamed file. Every probe may block, so each runs in its own thread.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import os
@@ -140,7 +138,7 @@ def certificate(path: str) -> Certificate | None:
 
     try:
         found = x509.load_pem_x509_certificate(Path(path).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return Certificate(path, found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp())
 
@@ -181,7 +179,7 @@ def holder(lock: Path) -> Process | None:
     """Return the running Rostra process that a lock file names, or None."""
     try:
         return process(int(read_small(lock).partition(b"\n")[0]))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

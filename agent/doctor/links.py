@@ -3,8 +3,6 @@
 Each function returns (what was found, fix) pairs, or notes. An empty fix stands for the default fix of the test.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.agent.config import Config

@@ -5,8 +5,6 @@ would admit the node, but writes nothing and does not mark the node alive. The c
 temporary copy, so the node's files are not changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl
@@ -244,5 +242,5 @@ def _near(told: Any) -> tuple[tuple[str, str], ...] | None:
     """Parse a server's warnings about limits that it is close to. Return None if it has sent none."""
     try:
         return tuple((str(found)[:300], str(fix)[:300]) for found, fix, *_ in told[:16])
-    except (TypeError, ValueError, KeyError):
+    except TypeError, ValueError, KeyError:
         return None

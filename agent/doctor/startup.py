@@ -1,7 +1,5 @@
 """Runs the startup checks of the agent and of the server process, without changing a file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from rostra.agent.config import Config

@@ -1,7 +1,5 @@
 """Client for the admin API of this host's Envoys. Each has its admin socket in its own directory under `envoy/`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -50,7 +48,7 @@ def processes_in(directory: Path) -> dict[str, int]:
                 probe.setblocking(False)
                 probe.connect(short)
                 found[path.name] = probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED)
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             continue
         except OSError:
             found[path.name] = 0

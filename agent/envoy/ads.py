@@ -8,8 +8,6 @@ because Envoy would otherwise keep serving them.
 `ads_ports.py` imports this module at the first connection, so an agent without Envoy loads neither gRPC nor protobuf.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Callable, Iterator
@@ -155,7 +153,7 @@ class Ads(Server):
             token_check = _TokenCheck(envoys, name, token)
             try:
                 service = await token_check.authorize_stream()
-            except (Denied, NotFound):
+            except Denied, NotFound:
                 # It may have been served before its token was refused, its drain ended, or this agent restarted.
                 was_served = request.initial_resource_versions if is_delta else request.version_info
                 if was_served and await token_check.must_close():

@@ -1,7 +1,5 @@
 """The ADS listeners of the agent. They are bound at startup; `ads.py` is imported at the first connection."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

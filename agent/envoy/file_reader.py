@@ -4,8 +4,6 @@ A root agent runs this module as a script, which becomes Envoy's user before it 
 only the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

@@ -9,8 +9,6 @@ At most two processes may share a port. So if the sidecar also moves to another 
 before that move, and come to Envoy after it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ no usable Envoy binary, the built-in proxy serves all listeners. While an Envoy 
 proxy, the agent runs no process for that proxy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -6,8 +6,6 @@ connections. The previous Envoy then loses the sidecar's listeners, but keeps ge
 its connections have ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

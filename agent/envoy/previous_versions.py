@@ -4,8 +4,6 @@ The file exists only while something is rejected, and shortly afterwards. It has
 stay in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -3,8 +3,6 @@
 The sources are the flows of both proxies, and Envoy's counters (`agent/envoy/monitoring/limit_stats.py`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 

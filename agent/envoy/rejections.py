@@ -1,7 +1,5 @@
 """Give an Envoy a fallback for each resource that it has rejected, and describe what is not in effect."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

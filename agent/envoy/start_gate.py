@@ -5,8 +5,6 @@ of the new connections from the process that works. So a new process also gets t
 which waits for routes that are never sent. Removing the gate lets the process start.
 """
 
-from __future__ import annotations
-
 from rostra.agent.envoy.rejections import EVERYTHING, Rejections
 from rostra.agent.xds import protos
 from rostra.agent.xds.session import Session

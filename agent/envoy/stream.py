@@ -8,8 +8,6 @@ or more and keeps serving its open connections, so the listener's routes are als
 request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import closing, suppress

@@ -5,8 +5,6 @@ thread, and no server queries it. Every other host keeps a stream to its server 
 (`server/methods/flows.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter
@@ -16,7 +14,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from itertools import islice, zip_longest
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import orjson
 
@@ -41,7 +39,6 @@ from rostra.wire.methods.mesh import FLOWS_QUERIES, FLOWS_RESPOND, FlowBlocks, H
 from rostra.wire.transport.frames import RPC_FRAME_BYTES_MAX, unpack
 
 log = logging.get("agent.flows")
-T = TypeVar("T")
 
 #: Reports are batched for this long, because each batch wakes the thread.
 BATCH_S = 0.25
@@ -277,7 +274,7 @@ class FlowCollector:
                 FLOWS_RESPOND, HostFlows(**told, id=number, knows_until=True, now_ms=int(time.time() * 1000)), once=True
             )
 
-    async def _asked(self, work: Callable[[], T]) -> T:
+    async def _asked[T](self, work: Callable[[], T]) -> T:
         if not self._is_begun:
             return work()  # there is nothing to read
         if self._questions >= QUESTIONS_MAX:
@@ -288,7 +285,7 @@ class FlowCollector:
         finally:
             self._questions -= 1
 
-    def _run(self, work: Callable[..., T], *args: object) -> asyncio.Future[T]:
+    def _run[T](self, work: Callable[..., T], *args: object) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._thread, work, *args)
 
     def _warn(self, event: str, **fields: Any) -> None:

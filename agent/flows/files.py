@@ -6,8 +6,6 @@ An empty file means that all flows of the period are lost: the file was damaged,
 block means that some flows of the period are lost.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ day: on the path classes of each pair of services, and on the flows of each serv
 The methods take the current time as an argument, and must all be called from one thread.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from functools import lru_cache

@@ -4,8 +4,6 @@ Each inbound flow records the intention that decided it. Envoy logs that intenti
 In all other cases this module finds the intention by evaluating the intentions that were last sent to Envoy.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

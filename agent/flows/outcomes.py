@@ -8,8 +8,6 @@ resets a call at its deadline. Before any response, that is how a server that ha
 failure. The source's Envoy and the server end the call at the same deadline, and either may be faster than the client.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -5,8 +5,6 @@ less certain it is that a pair is gone, the longer the pair is kept. All series 
 its bytes and latencies are their sums, and must not decrease.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter, OrderedDict
 from collections.abc import Callable

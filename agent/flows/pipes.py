@@ -5,8 +5,6 @@ are lost. If the agent hangs, Envoy buffers the lines. Envoy keeps its FIFO open
 same FIFO.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

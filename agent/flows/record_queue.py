@@ -1,7 +1,5 @@
 """A bounded queue of the telemetry records of this host's proxies, and stats on trace propagation."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, deque

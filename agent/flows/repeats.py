@@ -4,8 +4,6 @@ The line of a request has only its number of attempts. So Envoy also logs each a
 of its request (`agent/xds/observability/flows.py`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

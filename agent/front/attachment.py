@@ -1,7 +1,5 @@
 """The stored record of this host's Consul agent, so that a restart continues the migration."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 from dataclasses import asdict, dataclass, field

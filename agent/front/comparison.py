@@ -4,8 +4,6 @@ Only what a client acts on is compared: instances, addresses, tags and health. A
 because the two catalogs learn of a change at different times.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ They come from addresses in `RELAY_NETWORK`, which the redirect leaves alone. Th
 tokens cannot leave the host. Several are used, because Consul accepts only 200 connections from each by default.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import ipaddress
@@ -183,7 +181,7 @@ class ConsulAgent:
                 session.get(url, headers={PROBE_HEADER: "1"}, ssl=self._context, allow_redirects=False) as reply,
             ):
                 return PROBE_HEADER in reply.headers
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return None
 
     async def _pieces(self, reply: aiohttp.ClientResponse, *, is_limited: bool) -> AsyncGenerator[bytes]:

@@ -4,8 +4,6 @@ Rostra does not run these proxies. They get their endpoints from whichever agent
 catalog loses each host that is retired. So the ports must move to this agent before `finalize`.
 """
 
-from __future__ import annotations
-
 from rostra.agent.context import Agent
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
 from rostra.agent.front.attachment import Attachment

@@ -7,8 +7,6 @@ delays the acknowledgement. An agent that is cut off from the servers writes now
 A read or a session renewal is confirmed after its response instead, and is repeated if the home has changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
@@ -274,7 +272,7 @@ class Home:
         try:
             async with asyncio.timeout(WRITE_S):
                 return await to_consul(request)
-        except (Timeout, TimeoutError):
+        except Timeout, TimeoutError:
             self.note_unknown_write()
             return Timeout("Consul's agent has not responded to the write, and may have applied it")
         except RostraError as error:

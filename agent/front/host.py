@@ -1,7 +1,5 @@
 """The parts of an attached host, and the steps that `rostra migrate` asks of them."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import random

@@ -8,8 +8,6 @@
 The agent's access rules and size limits apply first. There is no fast path, because it would bypass this choice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import time

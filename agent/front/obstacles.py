@@ -1,7 +1,5 @@
 """Finds the reasons why this agent cannot stand in for the host's Consul agent."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ The redirect covers both transitions, so the usual ports never reach Consul. `ro
 configuration, and this module follows Consul's agent whenever it restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

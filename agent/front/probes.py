@@ -4,8 +4,6 @@ A **probe** is a write, a lookup, an intention check or a TLS handshake. One tha
 The others run twice more: against Rostra before the change, and on the clients' path after it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import socket

@@ -6,8 +6,6 @@ twice. Here each check is a TTL check, which keeps its last result while Consul'
 The host token may register any service, so it is used only for those that Consul's catalog has accepted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator

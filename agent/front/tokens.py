@@ -4,8 +4,6 @@ The **host token** reads Consul's agent, and registers the copies in Rostra. It 
 of the operator's tokens affects health. Neither token is used before both clusters know it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

@@ -5,8 +5,6 @@ cases in `DIFFERENCES`. Each such case is counted and, if the setting is "1.22",
 docs/reference/consul-api.md is generated from `DIFFERENCES`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Resolves `?dc=` to the `Agent` that a route's handler gets. Each `Route` declares how it treats the parameter."""
 
-from __future__ import annotations
-
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request, Route

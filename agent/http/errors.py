@@ -4,12 +4,10 @@ If Consul's clients expect another status or text, a handler raises `HttpError`.
 tells whether it is safe to retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from rostra.agent.cluster.interface import Result, Servers
+from rostra.agent.cluster.interface import Servers
 from rostra.agent.http.routing import Response, text_response
 from rostra.runtime.observability import conditions
 from rostra.server.state.engine.protocols import Command
@@ -91,7 +89,7 @@ def blame_default_token(error: HttpError | Denied) -> HttpError | Denied:
     return HttpError(403, f"{error.message} (the request has no token, so this agent's acl.tokens.default decided)")
 
 
-async def write(servers: Servers, command: Command[Result], caller: Caller) -> Result:
+async def write[Result](servers: Servers, command: Command[Result], caller: Caller) -> Result:
     """Apply a command through the servers, and convert a rejection with `as_write_error`."""
     try:
         return await servers.write(command, caller=caller)

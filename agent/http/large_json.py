@@ -4,8 +4,6 @@ A value is large if it is a long list or dict, an iterator, or a short dict that
 an array. The items of an array or of a long dict are each encoded at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any

@@ -8,8 +8,6 @@ open-source edition does on that route. A write is refused if ignoring a paramet
 docs/reference/api.md is generated from these declarations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

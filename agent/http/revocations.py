@@ -3,8 +3,6 @@
 A handler sets `Request.revoked` after such a write to the primary's data, and the HTTP server adds the warning.
 """
 
-from __future__ import annotations
-
 from rostra.agent.cluster.sites.replication import secondaries_behind
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import add_warning

@@ -7,8 +7,6 @@ A placeholder inside a path matches one segment. A final placeholder matches the
 empty (see `request.require`). This module depends on neither the connections nor the servers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -110,7 +108,7 @@ class Response:
     headers: dict[str, str] = field(default_factory=dict)
     fast_path: Any = None
     is_shareable: bool = False  # see `Route.shares_responses`
-    pieces: AsyncGenerator[bytes, None] | None = None
+    pieces: AsyncGenerator[bytes] | None = None
     found_nothing: bool = False  # what was to be deleted did not exist, see consul_api.py
     unencoded: object = None  # a large JSON value, which the driver encodes into `body` after the handler returns
     while_sent: AbstractContextManager[bool] = _NOTHING  # see `ReadQueue.sending`

@@ -1,7 +1,5 @@
 """Parses the parameters `since` and `until` of the timeline and the audit log."""
 
-from __future__ import annotations
-
 import re
 import time
 from datetime import datetime

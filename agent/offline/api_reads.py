@@ -1,7 +1,5 @@
 """Answers a token's query from the records, and notes the live reads that show what to store."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -81,14 +79,14 @@ class StoredReads:
         self._tokens = watches.tokens
         self._outage = watches.outage
         self._other_files = other_files
-        self._notes: dict[int, tuple[Storable, str, RowSet[object]]] = {}  # by the identity of the result
+        self._notes: dict[int, tuple[Storable, str, RowSet[Any]]] = {}  # by the identity of the result
         self._served = LimitedMap[_Read, _Served](SERVED_BYTES_MAX, lambda served: served.size)
         self._answers = LimitedMap[_Read, Answer](ANSWERS_ROWS_MAX, lambda one: _ANSWER_ROWS + len(one.rows.rows))
         self._generation = 0
 
     # -- with servers ---------------------------------------------------------------------------------------------
 
-    def note(self, query: Query[object], token: str, rows: RowSet[object]) -> None:
+    def note(self, query: Query[object], token: str, rows: RowSet[Any]) -> None:
         """Note a live read. This is on the path of every read, so `take_notes` does the work."""
         if not isinstance(query, Storable) or len(self._notes) >= NOTES_MAX:
             return

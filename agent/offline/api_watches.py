@@ -4,8 +4,6 @@ If a known token may see all rows of a subject, one *complete* record serves eve
 own record, whose key includes its permissions. So a row is never missing because another token could not see it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The watch of a name stays open for `offline_start.max_age` after its last use, a
 is current when an outage begins. Watches of other datacenters end as usual, and leave their last result.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

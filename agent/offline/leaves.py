@@ -1,7 +1,5 @@
 """The stored leaf certificates of this host's proxies, with their private keys."""
 
-from __future__ import annotations
-
 from rostra.agent.cluster.contact import Phase
 from rostra.agent.offline.outage import AgeLimit, Outage
 from rostra.agent.offline.record import Record, RecordKey, hash_token

@@ -1,7 +1,5 @@
 """The phase of an outage that the stored state has followed, and the age limit of stored results."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """This host's instances with their current checks. While the catalog cannot be updated, answers use these."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

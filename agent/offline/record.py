@@ -1,7 +1,5 @@
 """A stored result, and its key."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Puts the parts of `offline_start` together, notices outages, and reports how long the host can go on."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

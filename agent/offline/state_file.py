@@ -8,8 +8,6 @@ free space, file descriptor or directory access, so it works when the state file
 `offline_start` truncate the lock file, which invalidates the state that they would not keep current.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

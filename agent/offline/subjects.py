@@ -4,8 +4,6 @@ A *subject* is a query whose result is stored: a service's instances, the list o
 answers narrower queries, such as one key of that tree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import get_args
 
@@ -31,7 +29,7 @@ def subject_of_record(key: RecordKey) -> Storable | None:
     """Return the subject of a record, or None if only a later release knows it."""
     try:
         return _BY_KIND[key.kind](**unpack(key.arguments))
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         return None
 
 

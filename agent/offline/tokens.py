@@ -3,8 +3,6 @@
 A record exists only while its token is watched, so that a revocation always reaches it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

@@ -1,7 +1,5 @@
 """A watch that stores its results, and shows the stored one while the agent is offline and has no other."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

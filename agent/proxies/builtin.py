@@ -5,8 +5,6 @@ That process is a relay, so that the supervisor learns the progress of a success
 when the predecessor drains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

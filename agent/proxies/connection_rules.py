@@ -4,8 +4,6 @@ Each report (`agent/xds/filters/open_connections.py`) is authorized again with i
 table of connections is kept, so a lost report or a restart of the agent only delays a reset until the next report.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping

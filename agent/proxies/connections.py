@@ -4,8 +4,6 @@ A server sends such a command from `server/methods/connections.py`, after checki
 that the caller asked parses each host's response with `read_host`, which treats the response as untrusted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

@@ -5,8 +5,6 @@ Envoy reports each of them once a second, `connection_rules.py` decides, and Env
 inside its TCP listeners, and a short drain time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

@@ -8,8 +8,6 @@ A successor's application may have connected through the draining proxy before t
 timeout, without listeners, while all of its connections lead to upstreams that a successor has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterator

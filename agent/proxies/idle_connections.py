@@ -4,8 +4,6 @@ The kernel lists the sockets of each listener. An upstream's listener implies bo
 an inbound connection is known from the flows of its requests. A gateway's outside clients are no callers in the mesh.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from ipaddress import ip_address

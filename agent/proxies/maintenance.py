@@ -4,8 +4,6 @@ Callers cannot hear of it then. So the instance's proxy closes its public listen
 connections continue, as they do when the catalog has the maintenance check.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from rostra.agent.definitions.proxy_kinds import SIDECAR

@@ -5,8 +5,6 @@ registration. With `proxy.config.supervise = false`, the user runs the proxy ins
 listeners Envoy serves, and `supervisor.py` runs the processes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 

@@ -6,8 +6,6 @@ because it contains tokens. Each proxy holds one end of a socket pair whose othe
 when that end is closed. A proxy that is no longer needed is stopped gracefully within a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal
@@ -355,5 +353,5 @@ async def _fetch(directory: Path) -> list[tuple[str, str, str, bool]]:
                 return [tuple(row[:4]) for row in json.loads(await reader.readline())]
     except TimeoutError:
         return [_SILENT]
-    except (OSError, ValueError):  # the unit is restarting
+    except OSError, ValueError:  # the unit is restarting
         return []

@@ -5,12 +5,9 @@ site. For each proxy, a report has the trust bundle that the proxy has acknowled
 bundle sent to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TypeVar
 
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
@@ -32,8 +29,6 @@ log = _log.get("agent.bundles")
 LOOK_S = 1.0
 _IDLE_S = 60.0
 
-_Report = TypeVar("_Report", TrustReport, SiteRootsReport)
-
 
 async def report_trust_bundles(agent: Agent) -> None:
     """Send a report whenever the trusted roots change during a rotation. Runs until cancelled."""
@@ -45,11 +40,11 @@ async def report_site_roots(agent: Agent) -> None:
     await _keep_reporting(agent, SiteTrusts(), CA_REPORT_SITE_ROOTS, _of_site_roots)
 
 
-async def _keep_reporting(
+async def _keep_reporting[Report: (TrustReport, SiteRootsReport)](
     agent: Agent,
     query: Query[object],
-    method: Method[_Report, Done],
-    report_of: Callable[[Agent, Mapping[Key, Row]], _Report | None],
+    method: Method[Report, Done],
+    report_of: Callable[[Agent, Mapping[Key, Row]], Report | None],
 ) -> None:
     """Send each new report about the roots that `query` returns. `report_of` returns None outside a rotation."""
     told: object = None

@@ -4,8 +4,6 @@ That happens without servers and without `offline_start.mesh`. The agent then re
 them back with the denies (`agent/xds/deny_patches.py`). The first compiled configuration replaces them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -4,8 +4,6 @@ If there are several addresses, the gateway serves each as a subset, so that a t
 it has dialed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from ipaddress import ip_address, ip_network

@@ -1,7 +1,5 @@
 """Select the endpoints of Envoy's clusters. Call these functions within `watched.gather`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial

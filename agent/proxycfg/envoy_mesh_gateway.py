@@ -1,7 +1,5 @@
 """Keep the input of the xDS compiler current for an Envoy that serves as a mesh gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rostra.agent.cluster.access.authorizers import Known

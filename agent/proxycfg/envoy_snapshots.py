@@ -5,8 +5,6 @@ config entries, and the services behind a gateway. The inbound and the outbound 
 so that a new deny intention reaches Envoy even while the queries for an upstream are pending.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

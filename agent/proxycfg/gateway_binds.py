@@ -1,7 +1,5 @@
 """The addresses on which a gateway listens."""
 
-from __future__ import annotations
-
 from rostra.agent.definitions.definition import listener_address
 from rostra.agent.proxycfg.upstreams import whole_in
 from rostra.connect_proxy.snapshot import Address

@@ -1,7 +1,5 @@
 """Read the addresses and the health of a mesh gateway from its catalog row."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from rostra.agent.cluster.interface import Row
@@ -36,7 +34,7 @@ def gateway_of(row: Row) -> Gateway | None:
     try:
         lan = endpoint("lan", node.address)
         wan = endpoint("wan", node.tagged_addresses.get("wan") or node.address)
-    except (SnapshotError, AttributeError):  # the row may come from another site
+    except SnapshotError, AttributeError:  # the row may come from another site
         return None
     is_healthy = all(serves(read_row(CheckRow, check).status) for check in row[2])
     return Gateway(lan, wan, is_healthy, service.name, dials_out(service.meta))

@@ -1,7 +1,5 @@
 """Gather the parts of a mesh gateway's snapshot besides its routes: the servers for links, and its tunnels."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 `destinations` covers this site's services with a fixed number of watches. `routes` adds one watch for each linked site.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -107,7 +105,7 @@ class _Members:
         name = mesh_destination(service).lower()
         try:
             named = [port_server_name(one["name"]) for one in (service.proxy or {}).get("local_service_ports", ())]
-        except (TypeError, KeyError, AttributeError):  # a hostile agent can register a row of any shape
+        except TypeError, KeyError, AttributeError:  # a hostile agent can register a row of any shape
             return None
         places = {
             (subset_name, port): _Place.of(row, subset, name in self.closing)

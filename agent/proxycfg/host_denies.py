@@ -5,8 +5,6 @@ the data directory has a format that older releases refuse, because those would 
 reveals a missing file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

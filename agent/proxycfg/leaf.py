@@ -15,8 +15,6 @@ With `offline_start.mesh`, the leaf of a proxy is stored, and renewed between 20
 A new leaf that is not valid by this host's clock never replaces a valid one, and is requested again with backoff.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random as _random
@@ -24,7 +22,7 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
 
@@ -157,7 +155,7 @@ class Leaves:
         self._evictions: EvictionQueue[tuple[str, str]] = EvictionQueue(LEAVES_MAX)
         self._sweeper: asyncio.Task[None] | None = None
         self._tasks = Tasks("agent.leaf")
-        self._roots: Live[object] | None = None
+        self._roots: Live[Any] | None = None
         self._root_id = ""
         self._clocks = _log.RateLimited(log, 600.0)
 
@@ -391,7 +389,7 @@ class Leaves:
                 self._end(key)
                 return
 
-    def _choose(self, held: _Held, issued: Leaf, roots: Live[object]) -> Leaf:
+    def _choose(self, held: _Held, issued: Leaf, roots: Live[Any]) -> Leaf:
         """Return the leaf to serve, now that the servers have issued a new one."""
         now_s = self.wall.now()
         current = held.leaf
@@ -428,7 +426,7 @@ class Leaves:
     def _now_ms(self) -> int:
         return int(self.wall.now() * 1000)
 
-    async def _sign(self, key: tuple[str, str], before: Leaf | None, roots: Live[object]) -> Leaf:
+    async def _sign(self, key: tuple[str, str], before: Leaf | None, roots: Live[Any]) -> Leaf:
         from rostra.runtime.tls.contexts import create_csr
 
         service, token = key
@@ -448,7 +446,7 @@ class Leaves:
             validity=validity_of(signed["cert_pem"]),
         )
 
-    def _uri(self, service: str, roots: Live[object]) -> str:
+    def _uri(self, service: str, roots: Live[Any]) -> str:
         trust = roots.rows.get("")
         if not trust or not trust[0]:
             raise NoLeader("the mesh has no certificate authority yet: the leader makes it after its election")
@@ -457,7 +455,7 @@ class Leaves:
         except BadIdentity as error:
             raise BadRequest(f"{service!r} cannot have a leaf certificate: {error}") from None
 
-    async def _watch_roots(self) -> Live[object]:
+    async def _watch_roots(self) -> Live[Any]:
         if self._roots is None:
             self._roots = self.results.live(Roots())
             self._roots.on_change(self._roots_changed)

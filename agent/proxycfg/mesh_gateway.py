@@ -4,8 +4,6 @@ A snapshot has an entry for every service of the mesh, so that the gateway needs
 route a connection. Building a large one takes time, so builds are spaced to use a fraction of the agent's CPU.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

@@ -9,8 +9,6 @@ from the same placement, so they always agree. `envoy/handover.py` moves listene
     back while Envoy drains: ENVOY_DRAINS → REOFFERED → ENVOY_JOINS
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from rostra.agent.definitions.proxy_kinds import uses_envoy

@@ -5,8 +5,6 @@ ends that long poll early and puts the command in a response header. The proxy s
 separate request. During a hot restart, both the old and the new process report.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Callable

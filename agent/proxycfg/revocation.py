@@ -11,15 +11,13 @@ which has no listeners and denies every source. After that, the proxy gets 403
 until its token is accepted again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rostra.agent.cluster.access.token_watches import TokenState, TokenWatches
 from rostra.agent.cluster.access.tokens import Tokens
@@ -82,10 +80,10 @@ class Revocations:
     _process_tokens: dict[str, str] = field(default_factory=dict)  # by proxy id: the last one that was accepted
     _process_problems: dict[str, TokenProblem] = field(default_factory=dict)
     _problem_of_all: TokenProblem | None = None
-    _broken: dict[Live[object], tuple[str, str]] = field(default_factory=dict)  # watch -> its service and token
+    _broken: dict[Live[Any], tuple[str, str]] = field(default_factory=dict)  # watch -> its service and token
     _refused_at: dict[bytes, float] = field(default_factory=dict)  # processes in their grace period, oldest first
 
-    def watch_broke(self, watch: Live[object], query: Query[object], token: str) -> None:
+    def watch_broke(self, watch: Live[Any], query: Query[object], token: str) -> None:
         """Close the proxies that get their intentions from this watch, until it has a result again."""
 
         def changed() -> None:

@@ -3,8 +3,6 @@
 A cluster without links watches only the empty list of trust bundles.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple, cast

@@ -4,8 +4,6 @@ The routes come from the code that configures the proxies (`sites.py`), so the c
 these functions within `watched.gather`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.agent.cluster.interface import Row

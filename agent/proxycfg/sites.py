@@ -5,8 +5,6 @@ site gets the key "SiteRoutes", with all its routes by priority. Other nodes sta
 no watch. Every query here reads this site's own copy of the other sites' data, so no snapshot waits for another site.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import cached_property

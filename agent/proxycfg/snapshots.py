@@ -6,8 +6,6 @@ that a new deny intention reaches the proxy at once. A proxy whose token is refu
 `revocation.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections import deque

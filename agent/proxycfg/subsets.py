@@ -1,7 +1,5 @@
 """Select the instances of a subset that serve, by the rule in `conventions/serving.py`, and make endpoints of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ An instance is *stale* for a resolver node if it has failed, is outside the subs
 that is no longer needed. Only a catalog row makes it so: a deregistered instance is left to its own sidecar's drain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from enum import Enum, auto

@@ -8,8 +8,6 @@ An upstream's config entries are written by the owner of the upstream service, n
 therefore never prevent the caller's snapshot from being built.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from bisect import bisect_right
 from collections.abc import Mapping

@@ -6,11 +6,9 @@ depend on earlier results. The set subscribes to a host-wide shared watch for ea
 returned until every query has a result, so a value is never based on partial results.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from rostra.agent.cluster.interface import Key, Row
 from rostra.runtime.process.weak import weakly
@@ -28,8 +26,6 @@ ROWS_MAX: Final = 250
 SLICE_KEYS: Final = 4096
 #: CPU time limit for those rows, because a subset's filter is untrusted.
 ROWS_S: Final = 0.005
-
-T = TypeVar("T")
 
 
 class WatchSet:
@@ -52,7 +48,7 @@ class WatchSet:
     def __len__(self) -> int:
         return len(self._held)
 
-    def gather(self, compute: Callable[[], T]) -> T | None:
+    def gather[T](self, compute: Callable[[], T]) -> T | None:
         """Return `compute()`, or None while a query that it read has no result. Raises the error of a failed query."""
         self._asked = set()
         self._room = ROWS_MAX
@@ -92,7 +88,7 @@ class WatchSet:
         """Return `rows(query)`, or no rows if the servers refuse the query or the token."""
         return self._watch(query, is_optional=True).live.rows
 
-    def each(self, query: Query[object], make: Callable[[Row], T | None]) -> tuple[T, ...]:
+    def each[T](self, query: Query[object], make: Callable[[Row], T | None]) -> tuple[T, ...]:
         """Return `make(row)` for each row of the query, in key order, omitting None.
 
         Results are cached for an equal `make`: an unchanged row is not converted again, and while no row changes, the
@@ -101,7 +97,7 @@ class WatchSet:
         made: tuple[T, ...] = self._convert(self._watch(query, make), make, tuple)
         return made
 
-    def index_if_any(self, query: Query[object], make: Callable[[Row], tuple[str, T] | None]) -> Mapping[str, T]:
+    def index_if_any[T](self, query: Query[object], make: Callable[[Row], tuple[str, T] | None]) -> Mapping[str, T]:
         """Return a dict of the pairs that `make` returns for `rows_if_any(query)`. It is cached as in `each`."""
         return self._convert(self._watch(query, make, is_optional=True), make, dict) or {}
 
@@ -154,7 +150,7 @@ class _Watch:
 
     __slots__ = ("_of", "_unfollow", "live", "made", "round", "steps", "version", "was_restored")
 
-    def __init__(self, live: WatchedRows[object], end: Callable[[], None]) -> None:
+    def __init__(self, live: WatchedRows[Any], end: Callable[[], None]) -> None:
         self.live = live
         self._unfollow = end
         self.version = -1  # of the rows that `made` is from

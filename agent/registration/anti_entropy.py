@@ -17,8 +17,6 @@ A refused token must not keep a failed instance in service. If a write is refuse
 are sent with the node's key instead (`own_node.py`). The same key reads the rows that the agent's token cannot read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import random as _random
@@ -320,7 +318,7 @@ class _Watches:
     After each update, `changed` is called with the keys of the changed rows. There are none if a watch is denied.
     """
 
-    def __init__(self, services: Live[object], checks: Live[object], changed: Callable[[list[_RowKey]], None]) -> None:
+    def __init__(self, services: Live[Any], checks: Live[Any], changed: Callable[[list[_RowKey]], None]) -> None:
         self._services = services
         self._checks = checks
         self._changed = changed

@@ -5,8 +5,6 @@ its limit, over HTTP (`local.py`) and in files (`agent/config/check_definitions.
 `wire/bounds.py`, which the servers also use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Notify listeners of changes to the local registry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rostra.agent.registration.registered import Change

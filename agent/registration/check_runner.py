@@ -5,8 +5,6 @@ A check without a result is critical, but has not *failed*: only a failure leads
 alone is announced at most once per `check_update_interval_s`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -4,8 +4,6 @@ A draining proxy is in no list of services and has no checks. It keeps its proce
 or a revocation reaches it as before. `agent/proxies/draining.py` closes its listeners and ends the drain.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Callers in the mesh see only the sidecar's row and checks. It always follows its
 mode, and follows overridden tags if both were registered with the same tags.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.agent.checks.check import CRITICAL, PASSING

@@ -4,21 +4,16 @@
 agent does not, so IDs are also indexed *folded* (in lower case).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Hashable
-from typing import Generic, TypeVar
 
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.registration.registered import LocalCheck, LocalService
 from rostra.server.state.discovery.catalog import mesh_destination
 from rostra.server.state.engine.rows import ServiceRow
 
-K = TypeVar("K", bound=Hashable)
 
-
-class Index(Generic[K]):
+class Index[K: Hashable]:
     """IDs grouped by a key, in the order in which they were added."""
 
     def __init__(self) -> None:

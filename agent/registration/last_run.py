@@ -4,8 +4,6 @@ They do after a restart of the agent, because the services kept running. The fil
 and a running agent keeps its modification time current. These functions block on the disk.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The leader keeps each node's latest report in memory, and lets it expire: see `server/methods/reports.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 
@@ -41,7 +39,7 @@ class LeaderReport:
             pause_s = REPORT_EVERY_S
             try:
                 await servers.call(self._method, {"rows": self._rows})
-            except (NoLeader, Timeout):
+            except NoLeader, Timeout:
                 pause_s = RETRY_S
             except RostraError:
                 pass  # the next report follows at the usual time

@@ -11,8 +11,6 @@ The cost of a change must not depend on the number of services and checks: use t
 scan.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random as _random
 import time
@@ -22,7 +20,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
@@ -96,15 +94,14 @@ STOP_S = 1.0
 _LOST_REASON = "The reason is unknown: the disk was full, or the file was damaged."
 _LOST_CHECK = "The stored definition of this check was damaged. Register the check again, or deregister it."
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
-
-def _uncancellable(change: Callable[_P, Coroutine[object, object, _T]]) -> Callable[_P, Coroutine[object, object, _T]]:
+def _uncancellable[**P, T](
+    change: Callable[P, Coroutine[object, object, T]],
+) -> Callable[P, Coroutine[object, object, T]]:
     """Make a method of LocalAgent run to completion even if its caller is cancelled."""
 
     @wraps(change)
-    async def done(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+    async def done(*args: P.args, **kwargs: P.kwargs) -> T:
         local: Any = args[0]
         task = asyncio.get_running_loop().create_task(change(*args, **kwargs), name=change.__name__)
         local._ongoing.add(task)

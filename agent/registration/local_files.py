@@ -11,8 +11,6 @@ treats it like any damaged file: it fails closed.
 If the disk hangs, a caller waits only for a grace period. Its change then applies, and is stored later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os
@@ -23,7 +21,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple, TypeVar, get_type_hints
+from typing import NamedTuple, get_type_hints
 
 import orjson
 
@@ -34,8 +32,6 @@ from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.storage import background_writer, damaged_files
 from rostra.wire.errors import Internal
-
-T = TypeVar("T")
 
 CLOSE_S = 0.5
 RETRY_S = 2.0
@@ -216,7 +212,7 @@ class Files:
         assert self._directory is not None
         return path_of(self._directory, kind, name)
 
-    async def _run(self, work: Callable[..., T], *args: object) -> T:
+    async def _run[T](self, work: Callable[..., T], *args: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work, *args)
 
     # -- in the thread --------------------------------------------------------------------------------------------
@@ -326,7 +322,7 @@ def is_kept(directory: Path, kind: str, name: str) -> bool:
         return False
 
 
-def read_kept(kind: type[T], kept: Mapping[str, object]) -> T:
+def read_kept[T](kind: type[T], kept: Mapping[str, object]) -> T:
     """Build a row or spec from stored JSON. Unknown fields, which another version may have written, are ignored."""
     return kind(**{name: frozen(value) for name, value in kept.items() if name in kind.__annotations__})
 

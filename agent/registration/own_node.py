@@ -3,11 +3,8 @@
 They read this node's catalog rows, and take its instances out of service: see `server/methods/own_node.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from rostra.agent.cluster.interface import Servers
 from rostra.runtime.observability import log as _log
@@ -24,8 +21,6 @@ from rostra.wire.methods.own_node import (
 
 log = _log.get("agent.sync")
 
-R = TypeVar("R", NodeRow, ServiceRow, CheckRow)
-
 
 @contextmanager
 def unless_refused() -> Iterator[None]:
@@ -38,7 +33,9 @@ def unless_refused() -> Iterator[None]:
         log.debug("the servers refuse a fallback request", error=error.message)
 
 
-async def read_table(servers: Servers, table: Table, row_type: type[R]) -> dict[str, R]:
+async def read_table[R: (NodeRow, ServiceRow, CheckRow)](
+    servers: Servers, table: Table, row_type: type[R]
+) -> dict[str, R]:
     """Return this node's rows of one table, by ID."""
     rows: dict[str, R] = {}
     after = ""

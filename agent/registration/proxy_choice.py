@@ -5,8 +5,6 @@ gateways use only the built-in proxy; other gateways and transparent proxies use
 forces one proxy for a whole sidecar. The agent's setting `proxy.tcp_engine` can make Envoy the default of that key.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from rostra.agent.definitions.proxy_kinds import EXTENSIONS, SIDECAR, uses_envoy

@@ -4,8 +4,6 @@ An application may fail its check only because it cannot reach the registry. Oth
 stop just as it recovers. Such a failure is *in doubt* until the check fails again after the servers' return.
 """
 
-from __future__ import annotations
-
 import math
 from time import monotonic
 from typing import Protocol

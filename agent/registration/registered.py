@@ -1,7 +1,5 @@
 """The agent's local state of a service or check, in addition to its catalog row."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ socket or the agent's own through the mesh, or to delete a file. Configuration f
 any path.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable, Sequence
 

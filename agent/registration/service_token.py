@@ -8,8 +8,6 @@ At a secondary the token is local, so that it can be created while the primary i
 AccessorID, because the primary may have a node and a service of the same names.
 """
 
-from __future__ import annotations
-
 import uuid
 from contextlib import suppress
 

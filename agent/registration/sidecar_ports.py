@@ -7,8 +7,6 @@ Without servers, callers know only the sidecars that the catalog had: the *listi
 sidecar then inherits the port of a listed one that it replaces.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 from collections.abc import Callable, Collection, Container, Iterable

@@ -1,7 +1,5 @@
 """Persist the registrations that came over HTTP, and the states of all checks, so that they survive a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Container, Sequence

@@ -3,8 +3,6 @@
 The servers end a token that Rostra created once no node uses it: see `server/state/access/token_holders.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -13,8 +13,6 @@ The functions in this module block on the disk, so they run in the worker thread
 changed file is the string `DIRECTORY/NAME`, because a `Path` is slow to create and to hash.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time
@@ -76,7 +74,7 @@ class WriteAheadLog:
         self._changed |= files.keys()
         try:
             self._append(files)
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             self.close()
             self._flush()
             remove_file(str(self._path))
@@ -177,7 +175,7 @@ def remove_file(path: str) -> bool:
     try:
         os.lstat(path)
         os.unlink(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except IsADirectoryError:
         damaged_files.set_aside(Path(path), "it is not a regular file")

@@ -4,8 +4,6 @@ Templates are evaluated whenever the configuration is read. The modules that eva
 setting contains a template.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

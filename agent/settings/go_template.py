@@ -4,8 +4,6 @@ That is: pipelines, parentheses, literals, variables, fields, comments, trim mar
 the built-in functions in `_BUILT_IN`. Anything else is an error that names it.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import operator

@@ -1,7 +1,5 @@
 """The addresses of this host's network interfaces, in the order in which the kernel lists them."""
 
-from __future__ import annotations
-
 import fcntl
 import socket
 import struct

@@ -3,8 +3,6 @@
 An entry may contain credentials, so no message quotes one. `agent/cluster/membership/discovery.py` runs the lookups.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

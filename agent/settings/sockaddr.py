@@ -5,13 +5,11 @@ matches only if it contains the interface's whole subnet, `exclude` with alterna
 and the flag "down" matches every interface. Its versions differ in which default routes they recognize; here all count.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface, ip_network
-from typing import Any, TypeVar
+from typing import Any
 
 from rostra.agent.settings.go_template import render
 from rostra.agent.settings.interfaces import FLAGS, InterfaceAddress
@@ -75,7 +73,6 @@ class _Address(InterfaceAddress):
         return _attr("string" if name == "SockAddr" else name, self)
 
 
-_T = TypeVar("_T")
 _Test = Callable[[_Address], bool]
 
 
@@ -321,7 +318,7 @@ def _math(operation: str, value: str, addresses: list[_Address]) -> list[_Addres
     return [one._replace(address=changed(one.address, int(value))) for one in addresses]
 
 
-def _one_of(known: dict[str, _T], name: str, what: str) -> _T:
+def _one_of[T](known: dict[str, T], name: str, what: str) -> T:
     if name not in known:
         raise ValueError(f'unknown {what} "{name}": one of {", ".join(known)}')
     return known[name]

@@ -8,8 +8,6 @@ this table. Consul's keys that Rostra ignores are in `config/ignored.py`, each w
 
 # ruff: noqa: RUF009  (setting() returns a dataclass field)
 
-from __future__ import annotations
-
 from dataclasses import MISSING, dataclass, field, fields
 from functools import partial
 from typing import Any, NamedTuple

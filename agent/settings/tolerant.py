@@ -4,14 +4,10 @@ If Consul accepts a value that Rostra cannot use, the agent must still start. Th
 replacement value, which is never less secure than the configured value. The loader uses the replacement and warns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from rostra.agent.definitions.values import DURATION, PORT, SWITCH, TEXT, TEXTS, WHOLE, Kind, shaped
-
-_T = TypeVar("_T")
 
 
 class Unusable(Exception):
@@ -30,8 +26,8 @@ def tolerant(kind: Kind, replacement: object, consequence: str) -> Kind:
     A value of the wrong type remains an error, as in Consul.
     """
 
-    def wrap(read: Callable[[_T], object]) -> Callable[[_T], object]:
-        def tolerate(value: _T) -> object:
+    def wrap[T](read: Callable[[T], object]) -> Callable[[T], object]:
+        def tolerate(value: T) -> object:
             try:
                 return read(value)
             except ValueError as e:

@@ -4,8 +4,6 @@ A configuration names files to read and programs to run. When `rostra doctor` ru
 configuration must not be able to make it read or run anything that this user could not.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import stat

@@ -5,8 +5,6 @@ days, so those thresholds would make every leaf critical. An automatically renew
 fraction of its lifetime that is left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
@@ -102,7 +100,7 @@ def _row(held: Held, config: Config, now: float) -> Json | None:
         if os.path.isfile(held.path):
             pem = read_pem(held.path).encode()
         found = x509.load_pem_x509_certificate(pem)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     begins = found.not_valid_before_utc.timestamp()
     ends = found.not_valid_after_utc.timestamp()

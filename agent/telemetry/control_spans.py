@@ -3,8 +3,6 @@
 A span names only the kind of a write command, never its fields, so that readers of traces cannot see keys and values.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

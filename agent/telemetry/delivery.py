@@ -1,7 +1,5 @@
 """Show failed deliveries of telemetry as conditions of the agent. They are warnings, because no request is affected."""
 
-from __future__ import annotations
-
 from rostra.runtime.observability import conditions
 
 _ACCESS_LOG_REMEDY = "Correct AccessLogs in the configuration entry, or make its destination writable."

@@ -4,8 +4,6 @@ A built-in proxy reports only its counter values. The agent adds the metric name
 report metrics in the name of another.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re
@@ -177,7 +175,7 @@ def _read(report: str) -> dict[str, dict[str, int]]:
     try:
         told: dict[str, dict[str, int]] = json.loads(report)
         is_fit = all(type(n) is int and 0 <= n < 1 << 64 for row in told.values() for n in row.values())
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return {}
     return told if is_fit and "" in told else {}
 

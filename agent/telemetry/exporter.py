@@ -4,8 +4,6 @@ This module has one queue for each of the three, and feeds the agent's own spans
 Queued items are kept when the config entry changes, unless its `Backend` changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable

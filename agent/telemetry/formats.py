@@ -4,8 +4,6 @@ Each item is encoded before it is queued. A queue therefore knows its size in by
 concatenates the encoded items.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator

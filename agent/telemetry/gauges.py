@@ -3,8 +3,6 @@
 They cover this host's checks, proxies and disk, and its server process, under the names that Consul dashboards use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
@@ -27,7 +25,7 @@ from rostra.runtime.observability import conditions, log_queue
 from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.metrics import BUCKETS_S, Histogram, Metrics
 from rostra.wire.errors import RostraError
-from rostra.wire.methods import Method, NoArguments, Reply
+from rostra.wire.methods import Method, NoArguments
 from rostra.wire.methods.status import SERVER_METRICS
 
 #: How long an endpoint about this agent waits for data from a server.
@@ -105,14 +103,14 @@ async def server_stats(agent: Agent) -> Json:
     return stats.numbers
 
 
-async def ask_servers(agent: Agent, method: Method[NoArguments, Reply], default: Reply) -> Reply:
+async def ask_servers[Reply](agent: Agent, method: Method[NoArguments, Reply], default: Reply) -> Reply:
     """Call an RPC method, and return `default` if the call fails.
 
     This is for HTTP endpoints that describe this agent, which must work while no server responds.
     """
     try:
         return await agent.servers.call(method, {}, timeout_s=ASK_SERVERS_S) or default
-    except (RostraError, TimeoutError):
+    except RostraError, TimeoutError:
         return default
 
 

@@ -6,8 +6,6 @@ configuration. Otherwise a restarted agent would first send listeners without th
 Envoy drain its existing listeners.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import time

@@ -4,8 +4,6 @@ Adding an item never blocks. If the receiver is down or slow, the oldest items a
 partial success follow OTLP/HTTP (https://opentelemetry.io/docs/specs/otlp/#otlphttp), for every backend.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

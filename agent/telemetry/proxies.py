@@ -3,8 +3,6 @@
 Each service's telemetry policy decides which of the two are produced, and where the log lines go.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select
@@ -57,7 +55,7 @@ class Proxies:
                 self._exporter.span(records.as_span(record, policy.tracing["Tags"]))
             if "log" in record["for"] and policy.logs and not (is_own_export and policy.logs.get("Type") == "otlp"):
                 self._log(record, policy.logs)
-        except (ValueError, TypeError, LookupError, AttributeError):  # truncated, or its proxy is gone
+        except ValueError, TypeError, LookupError, AttributeError:  # truncated, or its proxy is gone
             return False
         return True
 

@@ -5,8 +5,6 @@ built-in proxy), and many sidecars may configure the same address. As in Consul,
 address shows only the proxies that configure it. See ADR 28.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import ipaddress

@@ -4,8 +4,6 @@
 with the keys of `mesh/log_format.py`, and a few more keys for spans.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

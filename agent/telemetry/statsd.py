@@ -6,8 +6,6 @@ because daemons disagree about sample rates: Etsy's statsd scales only the count
 sends are counted, and their lines are dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

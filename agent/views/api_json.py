@@ -5,8 +5,6 @@ The functions take rows as the tuples that the servers send. Empty values are wr
 Weights, Proxy and Connect are always present.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from binascii import b2a_base64

@@ -4,12 +4,10 @@ A datacenter's watches start with the first DNS query that names it. Its list of
 watch, so random names open none.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import Any, Protocol
 
 from rostra.agent.cluster.caching.live import WatchedRows
 from rostra.agent.cluster.sites.datacenters import Datacenters, Site
@@ -118,7 +116,7 @@ class DnsDatacenters:
 class AgedLive:
     """Stands in for `rows`, and counts the time for which the peer's imports have not been current as its age."""
 
-    def __init__(self, rows: WatchedRows[object], statuses: WatchedRows[object], peer: str) -> None:
+    def __init__(self, rows: WatchedRows[Any], statuses: WatchedRows[Any], peer: str) -> None:
         self._rows = rows
         self._statuses = statuses
         self._peer = peer

@@ -6,15 +6,13 @@ resolver's objects only when they change. Loops over many rows pause (`large_dat
 block the event loop. Each linked datacenter has the same watches, on its own cache of results (`_RemoteSource`).
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import random
 import socket
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 from rostra.agent.cluster.contact import HOLD_S
@@ -126,7 +124,7 @@ class CatalogSource:
         self._nodes: _Nodes | None = None
         self._removers = [self._names.on_change(_nothing)]  # a listener keeps the watch from expiring
 
-    def _watch(self, query: Query[object]) -> WatchedRows[object]:
+    def _watch(self, query: Query[object]) -> WatchedRows[Any]:
         return self._results.live(query, token=self._token)
 
     def in_steps(self, work: Callable[[], None]) -> Iterator[None]:
@@ -258,7 +256,7 @@ class CatalogSource:
 
 
 #: The services that were watched before a list of services arrived. Explanations share this limit with the DNS server.
-_unlisted: WeakKeyDictionary[WatchedRows[object], set[str]] = WeakKeyDictionary()
+_unlisted: WeakKeyDictionary[WatchedRows[Any], set[str]] = WeakKeyDictionary()
 
 
 class _RemoteSource(CatalogSource):
@@ -297,11 +295,11 @@ class _PeerSource(CatalogSource):
         super().__init__(results, token=token)
         self._place = Place("", is_remote=True)
 
-    def _watch(self, query: Query[object]) -> WatchedRows[object]:
+    def _watch(self, query: Query[object]) -> WatchedRows[Any]:
         imported = of_peer(query, self._peer)
         assert imported is not None  # `dns.name` parses no other names for peers
         statuses = self._results.live(ImportStatuses())
-        return cast("WatchedRows[object]", AgedLive(super()._watch(imported), statuses, self._peer))
+        return cast("WatchedRows[Any]", AgedLive(super()._watch(imported), statuses, self._peer))
 
 
 class Place(NamedTuple):
@@ -325,7 +323,7 @@ def _wan_ips(address: str, tagged: Mapping[str, object]) -> dict[str, str]:
     return {tag: ip for tag, ip in found.items() if type(ip) is str and ip != address}
 
 
-def _is_usable(live: WatchedRows[object]) -> bool:
+def _is_usable(live: WatchedRows[Any]) -> bool:
     """Return whether a watch has data that DNS may serve.
 
     A watch whose token the servers now refuse is unusable, because its rows would never be updated again.
@@ -343,7 +341,7 @@ class _Spelling:
     Nearly all keys are lower case and can be looked up directly, so the index stores only the keys that are not.
     """
 
-    def __init__(self, live: WatchedRows[object]) -> None:
+    def __init__(self, live: WatchedRows[Any]) -> None:
         self._live = live
         self._version = -1
         self._known: set[Key] = set()
@@ -373,7 +371,7 @@ class _Spelling:
 class _Watched:
     """Base class of the objects that present one watch's rows to the DNS resolver."""
 
-    def __init__(self, live: WatchedRows[object]) -> None:
+    def __init__(self, live: WatchedRows[Any]) -> None:
         self._live = live
         self._version = -1  # the watch's version at the last refresh
 
@@ -397,7 +395,7 @@ class _Watched:
 
 
 class _Nodes(_Watched):
-    def __init__(self, live: WatchedRows[object], place: Place) -> None:
+    def __init__(self, live: WatchedRows[Any], place: Place) -> None:
         super().__init__(live)
         self._place = place
         self._spelling = _Spelling(live)
@@ -461,7 +459,7 @@ class _Nodes(_Watched):
 class _Addresses(_Watched):
     """Maps instance addresses to services. If several share an address, the first by name wins."""
 
-    def __init__(self, live: WatchedRows[object]) -> None:
+    def __init__(self, live: WatchedRows[Any]) -> None:
         super().__init__(live)
         self._by_address: dict[bytes | str, str] = {}  # keys: IPv6 packed, IPv4 as text
 
@@ -565,7 +563,7 @@ def _ttl_s(text: str) -> int | None:
 class _Service(_Watched):
     """One service's instances, converted for the DNS resolver."""
 
-    def __init__(self, live: WatchedRows[object], place: Place) -> None:
+    def __init__(self, live: WatchedRows[Any], place: Place) -> None:
         super().__init__(live)
         self._place = place
         self._made: dict[Key, Instance] = {}

@@ -1,7 +1,5 @@
 """The rules that decide who may call a service, in a form by which a host and a snapshot can be compared."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -4,18 +4,12 @@ A loop iterates over `paced_items` or a `PacedList`. If the data is large, that 
 the whole function again with `in_steps`, where the loop pauses instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TypeVar
 
 from rostra.dns.source import NeedsSteps
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.server.state.engine import pacing
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 #: Data with more rows than this is large.
 SLICE_ROWS = 200
@@ -23,7 +17,7 @@ SLICE_ROWS = 200
 _ROW_WORK = 2
 
 
-class PacedList(list[T]):
+class PacedList[T](list[T]):
     """A list whose iteration pauses if it is large."""
 
     __slots__ = ()
@@ -36,7 +30,7 @@ class PacedList(list[T]):
         return pacing.paced(items, _ROW_WORK)
 
 
-def paced_items(rows: dict[K, T]) -> Iterable[tuple[K, T]]:
+def paced_items[K, T](rows: dict[K, T]) -> Iterable[tuple[K, T]]:
     """Iterate over the items as they are now, and pause if there are many."""
     if len(rows) <= SLICE_ROWS:
         return rows.items()
@@ -57,7 +51,7 @@ def in_steps(work: Callable[[], None]) -> Iterator[None]:
         resume = resume()
 
 
-async def computed(compute: Callable[[], T]) -> T:
+async def computed[T](compute: Callable[[], T]) -> T:
     """Return `compute()`, and let other tasks run during its pauses."""
     with suppress(NeedsSteps):
         return compute()

@@ -3,8 +3,6 @@
 Without coordinates, or for an unknown node, the order stays unchanged.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Turns the queries and JSON of the local catalog into those of a peer's imported services."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from functools import lru_cache

@@ -5,12 +5,11 @@ match wins. A template's strings may contain `${name.full}`, `${name.prefix}`, `
 `${agent.segment}`, and `$$` for `$`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from itertools import zip_longest
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from rostra.agent.cluster.caching.row_set import RowSet
@@ -84,10 +83,10 @@ class Definitions:
         return None
 
 
-_made: WeakKeyDictionary[RowSet[object], tuple[int, Definitions]] = WeakKeyDictionary()
+_made: WeakKeyDictionary[RowSet[Any], tuple[int, Definitions]] = WeakKeyDictionary()
 
 
-def definitions_in(rows: RowSet[object]) -> Definitions:
+def definitions_in(rows: RowSet[Any]) -> Definitions:
     """Return the prepared queries in a result of `QueriesToRun` or `Queries`, indexed for lookup.
 
     The index is cached until the rows change. Building it can pause: see `large_data.py`.

@@ -1,7 +1,5 @@
 """The replication of a secondary as JSON, both for that secondary and for its primary."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 
@@ -39,7 +37,7 @@ def replication_json(status: Any) -> Json | None:
             shown["Independent"] = True
         has_lag = state != STOPPED or status["success_ms"]  # otherwise it has no copy
         return shown | {"Running": state != STOPPED, "LagSeconds": round(lag_s, 3) if has_lag else None}
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return failure_json(UNREACHABLE, "", "its response is malformed")
 
 

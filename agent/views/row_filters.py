@@ -4,8 +4,6 @@ A rule's `against` method returns the reasons to exclude a row. Normal responses
 reason, and `?explain` describes those same reasons, so an explanation always agrees with the response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol
 

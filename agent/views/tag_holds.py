@@ -10,8 +10,6 @@ A *selection* is what a lookup selects by: one tag in lower case, `ANY_TAGS` for
 `OTHER_FIELDS` for a condition on metadata or other fields, or None for the whole service.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import Any, NamedTuple

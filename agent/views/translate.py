@@ -4,8 +4,6 @@ The tagged address `wan` is used, or else `wan_ipv4` or `wan_ipv6`. An empty one
 themselves stay as they are, and `?filter` sees the addresses before translation, both as in Consul.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from rostra.agent.cluster.caching.row_set import Rendering

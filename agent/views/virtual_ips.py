@@ -1,7 +1,5 @@
 """Decide which of two colliding services keeps its virtual IP. DNS and transparent proxies must agree on that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from rostra.agent.cluster.interface import Key, Row

@@ -3,8 +3,6 @@
 There is no such pool. A remote server's status and distance are those of the link to its datacenter.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Applies the cluster's access policy to all parts of an agent, at the start and after each change."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tells the servers, before the agent stops, that it leaves, restarts or moves to another address."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

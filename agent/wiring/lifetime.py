@@ -1,12 +1,9 @@
 """The background tasks of an agent, and the steps that stop its parts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from itertools import starmap
-from typing import TypeVar
 
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.observability import log as logging
@@ -18,7 +15,6 @@ log = logging.get("agent")
 STOP_S = 1.6
 STOP_REMAINING_S = 0.5
 
-T = TypeVar("T")
 #: The name of a part, and the function that stops it.
 StopStep = tuple[str, Callable[[], Awaitable[object]]]
 
@@ -46,10 +42,10 @@ class Lifetime:
         if not await wait_at_most(STOP_S, stop_in_turn()):
             await wait_at_most(STOP_REMAINING_S, asyncio.gather(*starmap(_stop_part, remaining)))
 
-    def spawn(self, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
+    def spawn[T](self, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
         return self.tasks.start(getattr(coro, "__qualname__", "task"), coro)
 
-    async def shielded(self, name: str, work: Coroutine[object, object, T]) -> T:
+    async def shielded[T](self, name: str, work: Coroutine[object, object, T]) -> T:
         """Run `work` to completion even if the requesting client disconnects. Return its result or raise its error."""
 
         async def told() -> T | RostraError:

@@ -2,8 +2,6 @@
 address, and error messages.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import ssl

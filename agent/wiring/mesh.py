@@ -1,7 +1,5 @@
 """Starts an agent's part of the mesh: proxy snapshots, the xDS ports, Envoy and the sidecars."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from rostra.agent.cluster.connection.server_link import ServerLink

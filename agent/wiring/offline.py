@@ -1,7 +1,5 @@
 """Loads the offline state of an agent, and connects it to the link and to DNS."""
 
-from __future__ import annotations
-
 from rostra.agent.cluster.connection.known_servers import KnownServers
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.context import Agent

@@ -1,7 +1,5 @@
 """The node that an agent runs as: its configuration, role and identity."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

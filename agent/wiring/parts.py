@@ -1,7 +1,5 @@
 """Builds `Agent`, through which routes and tasks reach the parts of an agent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -6,8 +6,6 @@ Once the HTTP writes under way have ended, parts stop in reverse order, within t
 spawns the server process before it imports this module, because that process takes longer to start.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

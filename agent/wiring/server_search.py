@@ -1,7 +1,5 @@
 """Finds servers: among those that the agent remembers, and through its join addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -3,8 +3,6 @@
 Protobuf parses a message in one step, and holds the GIL meanwhile, so a thread would not free the event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any

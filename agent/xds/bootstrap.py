@@ -3,8 +3,6 @@
 The tags have Consul's names, so that dashboards made for Consul work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Build a listener's `filter_chain_matcher`, which selects a filter chain by its name."""
 
-from __future__ import annotations
-
 import re
 
 from rostra.agent.xds.shapes import typed

@@ -8,8 +8,6 @@ Changing a listener drains its connections, so a listener omits each value for w
 a buffer of 1 MiB, the kernel's accept queue, and 15 s for listener filters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from rostra.agent.xds.traffic import Outbound

@@ -3,8 +3,6 @@
 The input is Envoy's `config_dump`. A patch and its version can be recognized and undone, also by a later agent process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from hashlib import blake2b
 

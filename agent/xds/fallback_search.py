@@ -4,8 +4,6 @@ Only Envoy knows what it accepts, so a search is a dialogue: `Search.next` retur
 response to the one before. Encoding takes milliseconds, so call it in a worker thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,7 +16,7 @@ from rostra.agent.xds.shapes import SECRETS, Key, Origin
 from rostra.mesh.fields import Json
 
 #: Yields the versions to send, and receives why Envoy has rejected each, or "".
-_Dialogue = Generator[Encoded, str, None]
+_Dialogue = Generator[Encoded, str]
 
 
 @dataclass(eq=False)

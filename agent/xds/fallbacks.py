@@ -5,8 +5,6 @@ That *previous* version may serve only while it has the desired protections, whi
 and JWT filters have a narrower fallback, which `rejected_parts.py` builds.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Container, Iterator
 from hashlib import blake2b

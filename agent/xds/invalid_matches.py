@@ -4,8 +4,6 @@ A write refuses such a rule, but an earlier release may have stored it. A rule t
 A rule that restricts or routes requests matches all that it might cover, and a route refuses them.
 """
 
-from __future__ import annotations
-
 from rostra.acl.intention import qualified
 from rostra.acl.permission import HttpIntention
 from rostra.agent.xds.shapes import Compiled, some

@@ -10,8 +10,6 @@ published wheels, so they detect a later change but do not prove the origin. To 
 deploy/packages/deb.py runs this file, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

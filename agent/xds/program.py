@@ -9,8 +9,6 @@ configuration. Envoy runs in DIRECTORY and uses relative socket paths, so it nee
 directories. The descriptor N leads to the parent process: the kernel kills Envoy when the parent's end is closed.
 """
 
-from __future__ import annotations
-
 import fcntl
 import importlib.util
 import json

@@ -5,8 +5,6 @@ if it has the same marked fields. The mark is the type of the field's name, so i
 In `a | b`, a name that both have keeps the mark of `a`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -4,8 +4,6 @@ The descriptors are in `envoy_api.bin`, which deploy/packages/envoy_api.py gener
 second, so import this module in a thread rather than on the event loop.
 """
 
-from __future__ import annotations
-
 import secrets
 import zlib
 from hashlib import blake2b

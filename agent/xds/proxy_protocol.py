@@ -8,8 +8,6 @@ instead. A gRPC authorization server would get the changed ones, so a chain with
 header is optional, so that health checks and direct clients keep working.
 """
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_network
 from typing import Any

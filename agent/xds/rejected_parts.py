@@ -5,8 +5,6 @@ Many teams share these resources, but Envoy accepts or rejects each as a whole. 
 only if it accepts all of the parts. A part has the form of a resource, so that any parts can be merged into one probe.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ The resources are compiled in parts, such as one upstream or the public listener
 inputs have changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from rostra.agent.xds import bootstrap, defaults, proxy_protocol, tls

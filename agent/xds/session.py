@@ -9,8 +9,6 @@ fallbacks, which do not replace the desired version. Times are monotonic seconds
 protocol".
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

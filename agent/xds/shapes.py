@@ -3,8 +3,6 @@
 This module also defines `Compiled`, which collects a proxy's xDS resources while they are compiled.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterable

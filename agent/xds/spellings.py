@@ -4,8 +4,6 @@ A client percent-encodes non-ASCII characters, spaces and some punctuation, with
 sends their UTF-8 bytes. The expressions here work in both of RE2's modes: see `mesh/expressions.py`.
 """
 
-from __future__ import annotations
-
 import re
 from urllib.parse import unquote
 

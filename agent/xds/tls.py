@@ -4,8 +4,6 @@ Leaf certificates, CA roots and the accepted client identities are delivered as 
 changes no listener or cluster, and closes no connection.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from hashlib import blake2b

@@ -5,8 +5,6 @@ same watches (`agent/proxycfg/envoy_snapshots.py`). The types here never leave t
 between versions. Their values are never modified, so a worker thread may read them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ blocking query, and denied clients flood two agents while other clients write. `
 Needs wrk and dnsperf. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -6,8 +6,6 @@ The checked server records when each request arrives, which gives the real inter
 child processes. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
@@ -39,7 +37,7 @@ class Target:
             head = await reader.readuntil(b"\r\n\r\n")
             self.asked[head.split()[1]].append(time.monotonic())
             writer.write(ANSWER)
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             pass  # the check was deregistered meanwhile
         finally:
             writer.close()

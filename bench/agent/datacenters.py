@@ -7,8 +7,6 @@ get the same configuration files, with ACLs. Each host is a network namespace. I
 `vde-wirefilter`, and ROSTRA_CONSUL_BIN. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -12,8 +12,6 @@ The cluster has three servers and two clients, and dnsperf queries c1.
 Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

@@ -5,8 +5,6 @@
 The filter matches all rows, so both responses have the same length. Needs wrk. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """Measures what history costs writes, the rollback of a large tree, and memory and disk at the history's limits."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

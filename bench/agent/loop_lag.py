@@ -10,8 +10,6 @@ The limit only tells a response that is built in slices from one that is not. Be
 steps, a measurement that exceeds it is made up to three times. Exits with 1 if a loop exceeds the limit every time.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

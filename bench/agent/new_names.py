@@ -7,8 +7,6 @@ Each read starts a watch and caches a result, so both caches fill and then evict
 machine's load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

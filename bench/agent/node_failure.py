@@ -11,8 +11,6 @@ Three servers and three client agents each run in a network namespace.
 The last two run together for `--seconds`. Needs root. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

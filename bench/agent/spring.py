@@ -7,8 +7,6 @@ sides take turns. A delay runs from the start of the write until the application
 It needs Consul, Maven and a JDK.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

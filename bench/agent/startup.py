@@ -8,8 +8,6 @@ SIGTERM end all processes with status 0, and that killing the agent ends its chi
 with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import signal
@@ -60,7 +58,7 @@ class Dev:
             try:
                 if good(*self.ask(path)):  # type: ignore[operator]
                     return time.monotonic() - self.began
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 pass
             if self.process.poll() is not None:
                 raise Failure(f"the agent ended with status {self.process.returncode}")

@@ -5,8 +5,6 @@
 Runs in one process, with streams that count and discard their bytes, and prints the CPU time per change.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

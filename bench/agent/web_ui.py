@@ -10,8 +10,6 @@
 Needs `chromium` and the `lab` extra. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -3,8 +3,6 @@
 python -m bench.ansible [--fleet HOSTS] [--limit HOSTS] [--only-controller]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -3,8 +3,6 @@
 The exit status is 1 if a row cannot be measured, if Rostra has errors, or if a ratio is below its floor.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

@@ -1,7 +1,5 @@
 """Runs a row on both sides in turn, so that a change in the machine's speed affects both alike."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The servers and a client agent of one program, with ACLs and default deny."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Iterable, Iterator

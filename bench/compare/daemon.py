@@ -1,7 +1,5 @@
 """Runs a program in the background for the duration of a block."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

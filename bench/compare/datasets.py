@@ -1,7 +1,5 @@
 """The keys and services that the loads read, written in parallel transactions."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

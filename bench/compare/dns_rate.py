@@ -1,7 +1,5 @@
 """Measures the rate of DNS queries over UDP at a client agent, with dnsperf."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import socket

@@ -1,7 +1,5 @@
 """Measures the time from `kill -9` of the leader until a write that was sent after the kill is acknowledged."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 import time
@@ -88,7 +86,7 @@ def _put(connection: http.client.HTTPConnection, key: str) -> bool:
         connection.request("PUT", f"/v1/kv/{key}", b"value", {"X-Consul-Token": teams.TOKENS[0]})
         response = connection.getresponse()
         return response.read().strip() == b"true" and response.status == 200
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         connection.close()
         return False
 

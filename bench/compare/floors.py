@@ -5,8 +5,6 @@ which varies little, it is about 80%. With one client at the leader, the ratio d
 those floors are lower. `make bench AGAINST=` and `make cost` detect smaller regressions.
 """
 
-from __future__ import annotations
-
 FLOORS = {
     "idle-cpu": 0.3,
     "idle-memory-server": 0.32,

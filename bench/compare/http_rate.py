@@ -1,7 +1,5 @@
 """Measures the rate of an HTTP load at one agent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

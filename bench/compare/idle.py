@@ -1,7 +1,5 @@
 """Measures the memory and CPU use of an agent, including its server process, without load."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

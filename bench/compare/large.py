@@ -4,8 +4,6 @@ CPU time covers the server and the client agent. Each read follows a write to th
 measured until the nodes are quiet. Memory is measured after loading, and covers the server's agent and server process.
 """
 
-from __future__ import annotations
-
 import selectors
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The data of the large rows, at ten times the usual size. Each loader takes a cluster and the number of items."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID, uuid5
 

@@ -1,7 +1,5 @@
 """The HTTP loads, as pure functions. A load yields the endless sequence of requests of one client."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds the programs that the benchmark runs. Load generators that are missing are unpacked from Debian packages."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Measures traffic through a pair of sidecar proxies: HTTP to nginx, and bulk transfers to iperf3."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@
 Needs `consul` and the program itself, and root for Nomad. All of them run in a network namespace with no route out.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

@@ -9,8 +9,6 @@ A file has one JSON object for each request. Its paths and bodies hold these pla
     <value128>    a new value of 128 characters, which is valid as base64
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Measures the rate at which a client agent answers the recorded requests of a real program."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Results as a line of progress, as JSON lines, and as the Markdown tables of docs/benchmarks.md."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict

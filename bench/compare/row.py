@@ -1,7 +1,5 @@
 """A row of the comparison, and its result."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from statistics import median
 

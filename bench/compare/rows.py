@@ -1,7 +1,5 @@
 """All rows, in the order in which they run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from itertools import product

@@ -1,7 +1,5 @@
 """What a measurement is given for one run, and what it returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path

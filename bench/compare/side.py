@@ -1,18 +1,15 @@
 """One of the two programs that are compared, and the processes that it has running."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from bench.compare.cluster import ComparedCluster, running_cluster
 from bench.compare.samples import Sampler
 
-T = TypeVar("T")
 _LARGE_FIRST_ADDRESS = 11
 
 
@@ -65,7 +62,7 @@ class Side:
     def scaled(self, count: int) -> int:
         return count * self.size_percent // 100
 
-    def start_once(self, start: Callable[[Side], AbstractContextManager[T]]) -> T:
+    def start_once[T](self, start: Callable[[Side], AbstractContextManager[T]]) -> T:
         """Return what `start` gives. It starts at the first call, and runs until the side stops."""
         if start not in self._started:
             self._started[start] = self.stack.enter_context(start(self))

@@ -1,7 +1,5 @@
 """Two sidecar proxies with mutual TLS between them, in front of one backend: built-in proxies or Envoys."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

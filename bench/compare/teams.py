@@ -3,8 +3,6 @@
 A team may read all keys, services and nodes, and write only its own. Item number `n` belongs to team `n % TEAMS`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Check updates at a fixed rate, as the background of another load."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 import time

@@ -1,7 +1,5 @@
 """A real Vault that uses Consul's API as its storage, and the rate at which it reads and writes secrets."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Iterator, Mapping

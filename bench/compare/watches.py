@@ -1,7 +1,5 @@
 """Measures how soon a change wakes the blocking queries at a client agent."""
 
-from __future__ import annotations
-
 import http.client
 import selectors
 import socket

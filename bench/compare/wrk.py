@@ -1,7 +1,5 @@
 """Sends a load with wrk."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Sequence

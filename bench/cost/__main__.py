@@ -3,8 +3,6 @@
 python -m bench.cost [--profile NAME] [--record]
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 

@@ -1,7 +1,5 @@
 """The committed budgets in `budgets.csv`, and the comparison with them."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 

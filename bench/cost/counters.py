@@ -1,7 +1,5 @@
 """Reading the counters that `hook/sitecustomize.py` keeps in each process."""
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Iterable

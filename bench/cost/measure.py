@@ -5,8 +5,6 @@ time to each. A count is the median of 40 requests, and includes the work after 
 generator counts as a call. Timers, eviction, garbage collection, and time in C or in the kernel are not counted.
 """
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import ExitStack, closing
 from pathlib import Path

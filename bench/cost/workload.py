@@ -1,7 +1,5 @@
 """The measured requests, and the data that they read."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Callable

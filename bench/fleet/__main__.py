@@ -6,8 +6,6 @@ Each scenario uses the sizes of its target unless options override them. It runs
 namespaces, so nothing outlives it. Exits with 1 if a target is missed, and with 2 if it could not run.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ arrives meanwhile waits, and data that the iteration sends leaves at its end. So
 queues form realistically. Agents take no time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from asyncio.events import _set_running_loop
 from collections.abc import Callable

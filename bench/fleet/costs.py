@@ -4,8 +4,6 @@ Prints one JSON line of CPU seconds. A second process sends single messages, bur
 that uses uvloop and Rostra's TLS. No fleet is involved, so a fleet on real sockets is an independent check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

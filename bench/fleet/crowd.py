@@ -4,8 +4,6 @@ Arguments and results are plain JSON. `worker.py` runs a crowd on real sockets, 
 Times come from `time.monotonic`, which all processes of a machine share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

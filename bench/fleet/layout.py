@@ -3,8 +3,6 @@
 Agents are numbered from 0. An instance is (agent number, ID), and its one check has the same ID.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 #: The service that all agents watch, where a layout has it.

@@ -4,8 +4,6 @@ It keeps its key, certificate, connection, join port, anti-entropy, checks, cach
 API, child processes, metrics or registration files. `lighten` patches this process so that hundreds of agents fit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

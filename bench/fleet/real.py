@@ -3,8 +3,6 @@
 `__main__.py` has put this process into its own namespaces, so it may change addresses, the firewall and mounts.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import signal
@@ -140,7 +138,7 @@ class Real:
             for worker in workers:
                 print(json.dumps([order, arguments]), file=worker.stdin, flush=True)
             return [json.loads(worker.stdout.readline()) for worker in workers]
-        except (BrokenPipeError, ValueError):
+        except BrokenPipeError, ValueError:
             raise Failure(f"a process of agents ended at {order!r}:\n{self._log.read_text()[-2000:]}") from None
         except Failure as error:  # the alarm
             raise Failure(f"{error}: the agents are still at {order!r}:\n{self._log.read_text()[-2000:]}") from None

@@ -3,8 +3,6 @@
 CPU times vary little on a busy machine, but latencies do. So each scenario also reports the agents' event loop lag.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import sys

@@ -1,7 +1,5 @@
 """The interface of what a scenario runs on: the servers and a fleet. `real.py` and `virtual.py` implement it."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, Protocol
 
 from bench.fleet.layout import Layout

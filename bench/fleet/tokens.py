@@ -1,7 +1,5 @@
 """The ACL settings and tokens of a fleet that runs with `--acls`. Pure, so that every process derives the same ones."""
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import replace
 

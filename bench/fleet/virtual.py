@@ -5,8 +5,6 @@ The Raft log, state, connections, codec, watches and leader duties are Rostra's 
 no time. A server's other threads and the agent on its host are not counted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import hashlib

@@ -1,7 +1,5 @@
 """Replaces this process's clock with the virtual clock. This must happen before Rostra is imported."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any

@@ -4,8 +4,6 @@ It reads commands for its `Crowd` as JSON lines and answers each with one line. 
 exits when its standard input closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -8,8 +8,6 @@ allows the call again. Then api's HTTP check is toggled, and DNS is polled at a 
 until it changes. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 import sys

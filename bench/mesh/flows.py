@@ -6,8 +6,6 @@ The cluster has three servers; host c1 has a flow log and c2 has none. Needs Env
 if a target is missed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -8,8 +8,6 @@ one worker thread. It needs nginx, iperf3, wrk and Envoy. The exit status is 1 i
 TARGET times Envoy's median throughput.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

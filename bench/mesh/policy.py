@@ -6,8 +6,6 @@ The cluster has three servers and three client agents with a shared proxy each; 
 Times start when the write is sent. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import selectors

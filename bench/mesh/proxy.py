@@ -8,8 +8,6 @@ them for at most 3 s each, and prints the results with the proxies' memory and C
 two busy proxies during each measurement.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

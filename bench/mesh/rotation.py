@@ -8,8 +8,6 @@ on c1 is stopped. The leader, another server and c1's agent are killed while the
 it signs. Needs root. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

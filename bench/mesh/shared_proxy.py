@@ -6,8 +6,6 @@ Two clusters of two hosts, one with `proxy { shared = true }`, are measured alte
 calls nginx and iperf3 on the other. Needs nginx, wrk and iperf3. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -5,8 +5,6 @@
 `web` responds to every HTTP request with the site's name. `echo` sends that name, and then echoes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -9,8 +9,6 @@ While the calls go to another site, every site also rotates its mesh root. It ne
 `vde-wirefilter`. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

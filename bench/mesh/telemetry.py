@@ -7,8 +7,6 @@ each setting it prints requests per second, p99, Envoy's CPU time per request, t
 per second delivered and dropped.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

@@ -7,8 +7,6 @@ The cluster has three servers and three hosts, each with web, api and a proxy su
 missed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

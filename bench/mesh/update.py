@@ -7,8 +7,6 @@ of `api` is a listener of this program, and one has nearly all the weight. A rou
 and is timed from the write until the sidecar dials that port. To measure another build, set ROSTRA_BIN to its `rostra`.
 """
 
-from __future__ import annotations
-
 import resource
 import socket
 import struct

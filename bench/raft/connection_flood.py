@@ -8,8 +8,6 @@ pickles. The server must close and count every connection in bounded time, log f
 at most 5 MB after the first 500 attempts. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

@@ -11,8 +11,6 @@ writer. Afterwards, every acknowledged key must exist, the previous leader must 
 further election. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import http.client
 import sys
 import threading
@@ -53,7 +51,7 @@ class Writer(threading.Thread):
             try:
                 if put(self._node, key):
                     self.acknowledged.append(key)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 time.sleep(0.01)
             time.sleep(0.005)
 
@@ -74,7 +72,7 @@ def time_of(nodes: list[Node], ask: Callable[[Node], bool]) -> dict[str, float]:
                 if ask(node):
                     took[node.name] = time.monotonic() - began
                     return
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 pass
             time.sleep(0.005)
 

@@ -7,8 +7,6 @@ fdatasync during one write). `both` stalls the leader for the first half of the 
 Exits with 1 if any election is held.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -6,8 +6,6 @@ Prints throughput and latency for each number of callers. With --kill N, it kill
 writes were interrupted.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import datetime

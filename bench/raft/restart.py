@@ -7,8 +7,6 @@ until all HTTP ports accept connections, the time until the first write succeeds
 Consul is measured if it is installed.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import NamedTuple

@@ -11,8 +11,6 @@ Targets: no step over 5 ms with 100,000 keys, or 25 ms with more; caught up in 1
 memory below its limit. Exits with 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

@@ -7,8 +7,6 @@ third of the reads and restarted after two thirds; its agent is also read while 
 response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json
@@ -73,7 +71,7 @@ class Run:
                     return
                 try:
                     status, body = await client.ask("PUT", f"/v1/kv/{key}", b"%d" % n)
-                except (OSError, TimeoutError, asyncio.IncompleteReadError):
+                except OSError, TimeoutError, asyncio.IncompleteReadError:
                     status = 0
                     body = b""
                 if (status, body) != (200, b"true"):
@@ -99,7 +97,7 @@ class Run:
             acknowledged = self.latest[key]
             try:
                 status, body = await client.ask("GET", f"/v1/kv/{key}" + ("?raw" if raw else ""))
-            except (OSError, TimeoutError, asyncio.IncompleteReadError):
+            except OSError, TimeoutError, asyncio.IncompleteReadError:
                 status = 0
                 body = b""
             if status not in (200, 404):

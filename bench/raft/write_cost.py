@@ -7,8 +7,6 @@ ACLs and default deny. Requests go to the client agent, one after the other. The
 of both nodes, from the first request until they are idle again. Exit status 1 when a ratio exceeds its target.
 """
 
-from __future__ import annotations
-
 import ctypes
 import http.client
 import json

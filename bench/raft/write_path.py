@@ -12,8 +12,6 @@ Small keys are written to the agent on the leader's host, on a follower's and on
 Compare two builds only if both were measured consecutively on a quiet machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

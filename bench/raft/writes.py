@@ -8,8 +8,6 @@ and deduplicated, but changes no row. The program also prints raw pwrite and fda
 process's CPU time.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64
@@ -89,7 +87,7 @@ class Servers:
                         told = line.ask("act", "server.metrics", {}, "")
                         if told["is_leader"] and told["raft"]["lease_valid"] and told["raft"]["links_up"] > 1:
                             return i
-                except (OSError, ValueError, KeyError, RuntimeError):
+                except OSError, ValueError, KeyError, RuntimeError:
                     pass
             time.sleep(0.2)
         raise SystemExit("no leader")

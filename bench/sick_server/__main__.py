@@ -3,8 +3,6 @@
 Needs `unshare`, `ip` and `nft`, and `consul` on the PATH. bench/README.md has the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

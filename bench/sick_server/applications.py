@@ -1,7 +1,5 @@
 """The applications of each host, which resolve a name, ask for an authorization, read and write; and an operator."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Open pages of the web UI: several clients poll each of its requests at one host."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Three servers and two client agents of one program, each in its own network namespace."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass

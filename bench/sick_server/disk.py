@@ -4,8 +4,6 @@ A seccomp filter makes each `fsync` and `fdatasync` wait until this process lets
 other system calls keep their speed. It needs Linux 5.5.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The illnesses of a server. Each lasts for a block, and raises Failure afterwards if it had no effect."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Callable, Iterator

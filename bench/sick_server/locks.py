@@ -1,7 +1,5 @@
 """Interrupts a host's network, and observes the lock and the semaphore that `consul lock` holds there."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Computes what an application noticed from the times of its requests. Does no I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import median

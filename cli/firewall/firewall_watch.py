@@ -4,8 +4,6 @@ The agent lacks the privileges for this. A table with nftables' `owner` flag wou
 saves the whole ruleset could then no longer load it.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import time

@@ -3,8 +3,6 @@
 The *ends* of a connection are its local and its remote address, as `ss` prints them.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

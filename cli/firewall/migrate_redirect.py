@@ -1,7 +1,5 @@
 """The changes to a host's network that a live migration makes as root, with `nft`, `ss` and systemd."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import shutil

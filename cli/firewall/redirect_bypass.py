@@ -1,7 +1,5 @@
 """Find the open connections that a transparent proxy's rules select, but that do not reach the proxy."""
 
-from __future__ import annotations
-
 import pwd
 import re
 from collections.abc import Iterable, Iterator

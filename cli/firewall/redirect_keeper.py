@@ -4,8 +4,6 @@ Connections that were open when the rules were confirmed are *spared*. They are 
 starts later can tell them from those that were opened while both the rules and the keeper were missing.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -6,8 +6,6 @@ after a minute. The previously confirmed rules, if any, then apply again. A lock
 running to undo it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Finds, signals and waits for all descendants of this process, whatever group, session or parent they have."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

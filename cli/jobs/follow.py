@@ -3,8 +3,6 @@
 Used by `rostra watch`, and by the process that runs an agent's `watches` (handlers.py).
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

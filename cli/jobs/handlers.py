@@ -8,8 +8,6 @@ like any command, with one thread per watch. It sends the agent these messages:
 - ["handled", number], when that handler has finished
 """
 
-from __future__ import annotations
-
 import signal
 import ssl
 import sys

@@ -6,8 +6,6 @@ orders from a socket (`kept_program.py` is the other end). It exits with status 
     python -m rostra.cli.jobs.keeper SOCKET HAS_GROUP WAITS_FOR_BACKGROUND PROGRAM...
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

@@ -1,7 +1,5 @@
 """The program of `rostra lock`, as that command controls it through the keeper (`keeper.py`)."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

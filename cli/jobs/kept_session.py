@@ -1,7 +1,5 @@
 """A Consul session with a TTL, which a command uses to hold KV keys for as long as it runs."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

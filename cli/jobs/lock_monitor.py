@@ -1,7 +1,5 @@
 """Confirms that `rostra lock` still holds its lock, and moves its program's deadline with each confirmation."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

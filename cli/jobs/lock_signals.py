@@ -1,7 +1,5 @@
 """Lets `rostra lock` stop or suspend its program before a signal ends or suspends `rostra lock` itself."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

@@ -10,8 +10,6 @@ A key's `Flags` value says whether it belongs to a lock or a semaphore. A holder
 contender key is deleted or released.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 from binascii import a2b_base64
@@ -153,7 +151,7 @@ def holders_in(row: KvEntry) -> SemaphoreState | None:
     try:
         state = parse_json(a2b_base64(row["Value"] or "").decode())
         return {"Limit": int(state["Limit"]), "Holders": dict(state["Holders"] or {})}
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return None
 
 

@@ -4,8 +4,6 @@ Each child gets its own process group, which `end_all` terminates as a whole. Pr
 it exits keep running, because a handler may start a service.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

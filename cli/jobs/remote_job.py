@@ -8,8 +8,6 @@
 The caller's session holds all these keys. When it is invalidated, they are deleted and the command is terminated.
 """
 
-from __future__ import annotations
-
 import binascii
 import json
 import os

@@ -1,7 +1,5 @@
 """The CLI's HTTP client, adapted to a copier that runs for days."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Iterator, Sequence

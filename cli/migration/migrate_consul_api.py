@@ -3,8 +3,6 @@
 The setting selects the Consul version whose API behaviour a Rostra agent follows.
 """
 
-from __future__ import annotations
-
 import os
 
 from rostra.cli.api import ApiError, Client, path

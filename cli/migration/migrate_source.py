@@ -1,7 +1,5 @@
 """The `-from` flags of `rostra migrate`, which say how to reach Consul."""
 
-from __future__ import annotations
-
 from rostra.cli.api import Client, parse_address
 from rostra.cli.command import Call, Flag
 from rostra.cli.errors import Failed

@@ -4,8 +4,6 @@ The *source* is the cluster that is copied from, and the *target* the one that i
 job's direction is "to-consul", and Rostra otherwise. `server/migration/__init__.py` defines the other terms.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from typing import Any

@@ -6,8 +6,6 @@ object does, so that a pass can skip the others.
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

@@ -9,8 +9,6 @@ replaced by another, which gets the same ClientHello. For a site that dials out,
 of a dialled one.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -3,8 +3,6 @@
 The `ssl` module could report the name only by starting a handshake, which would expose OpenSSL to every client.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

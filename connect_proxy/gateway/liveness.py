@@ -5,8 +5,6 @@ minutes, so `is_dead` covers that case. TCP_USER_TIMEOUT would also close a live
 reading.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from typing import Final

@@ -5,8 +5,6 @@ splice(2) through the process's pipe, so that bulk data stays in the kernel. The
 what the receiver does not take is moved to the pump's own buffer, and nothing more is read until that is sent.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

@@ -3,8 +3,6 @@
 To add a kind of route, give it a method in `RouteTable._kinds`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Everything runs on one thread. A new snapshot closes only the open connections whose link or export has ended.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import socket

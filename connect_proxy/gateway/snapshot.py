@@ -3,8 +3,6 @@
 The agent builds it (`agent/proxycfg/mesh_gateway.py`). Its keys are a wire format, by the rules of `../snapshot.py`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, field

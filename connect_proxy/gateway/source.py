@@ -1,7 +1,5 @@
 """Fetch a mesh gateway's snapshots from the local agent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rostra.connect_proxy.gateway.serve import Gateway

@@ -1,7 +1,5 @@
 """One end of a control connection: the TLS handshake, the messages and the heartbeats."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

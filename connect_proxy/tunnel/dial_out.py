@@ -1,7 +1,5 @@
 """The dialling end of tunnels: keeps a control connection to each reachable gateway, and opens its idle connections."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

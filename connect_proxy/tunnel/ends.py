@@ -1,7 +1,5 @@
 """Both ends of one gateway's tunnels, which share its leaf certificate."""
 
-from __future__ import annotations
-
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.tunnel.dial_out import DialOut, Gateway

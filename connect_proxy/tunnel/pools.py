@@ -1,7 +1,5 @@
 """The reachable end of tunnels: authenticates dialling gateways, keeps their idle connections, and pairs callers."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """The server names, messages and limits that both ends of a tunnel use."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

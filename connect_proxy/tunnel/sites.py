@@ -1,7 +1,5 @@
 """The part of a mesh gateway's snapshot that configures its tunnels, and the TLS contexts that follow from it."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from msgspec import Meta

@@ -10,8 +10,6 @@ this one adopts all its descendants and ends them. It needs Linux and `dig`.
 Steps 12 to 15 need Envoy and are skipped without it. With `ROSTRA_REQUIRE_ENVOY=1` a missing Envoy is a failure.
 """
 
-from __future__ import annotations
-
 import base64
 import ctypes
 import os
@@ -549,7 +547,7 @@ class Stream:
         try:
             while self._file.readline():
                 pass
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass
         self._ended_at = time.monotonic()
         self._ended.set()

@@ -7,8 +7,6 @@
 fails where OTHER is NAME. Standard library only.
 """
 
-from __future__ import annotations
-
 import http.client
 import sys
 import time

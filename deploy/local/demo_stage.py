@@ -1,7 +1,5 @@
 """The demo's hosts, and the functions with which a step calls them and prints the responses."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os
@@ -11,7 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from dnslib import DNSRecord
 
@@ -25,7 +23,6 @@ HOSTS = {**MEMBERS, REMOTE: "127.0.10.6"}
 UPSTREAM = ("127.0.10.4", 9191)  # where web's sidecar listens for what web sends to api
 #: The longest wait for a step. Most take a few seconds, but many times longer on a busy machine.
 TIMEOUT_S = 90
-T = TypeVar("T")
 
 
 class Failure(Exception):
@@ -140,7 +137,7 @@ def api(at: str, path: str) -> Any:
     return json.loads(body)
 
 
-def eventually(what: str, look: Callable[[], T]) -> tuple[T, float]:
+def eventually[T](what: str, look: Callable[[], T]) -> tuple[T, float]:
     """Poll `look`. Return its first true value and the elapsed seconds. Exceptions count as false."""
     began = time.monotonic()
     last: object = None

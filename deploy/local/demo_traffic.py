@@ -1,7 +1,5 @@
 """The demo's traffic steps: a canary, fault injection, a circuit breaker, a token and the flow log."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

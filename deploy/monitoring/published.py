@@ -6,8 +6,6 @@ It prints a line for each query in published.txt, and exits with 1 if a query th
 Data means a number other than NaN in the last hour. Some queries need an event first, such as a 5xx response.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

@@ -4,8 +4,6 @@ A package is accepted only if it has the hash listed here. To upgrade one, chang
 the error prints. `SHA256SUMS` lists the hash of each written file, and a test compares them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import subprocess

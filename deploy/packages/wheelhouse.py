@@ -1,7 +1,5 @@
 """Pack the wheelhouses of `make wheelhouse`, one for each Python version and architecture, and print their paths."""
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import itertools

@@ -5,8 +5,6 @@ after `Beyond Consul: ` what Consul lacks. MEANINGS describes the parameters. Pe
 The page only names the routes that are internal to Rostra's own programs. `openapi/` uses the same sources.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Iterable, Sequence

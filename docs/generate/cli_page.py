@@ -1,7 +1,5 @@
 """Generate the CLI reference from the commands' help. Only the site has this page: see docs/site/sources.py."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections import Counter

@@ -1,7 +1,5 @@
 """The tables of docs/reference/config-entries.md: `make docs` writes them, and a test compares them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from pathlib import Path

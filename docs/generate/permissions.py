@@ -3,8 +3,6 @@
 The analysis follows names and runs nothing. It may therefore find a permission that no request needs.
 """
 
-from __future__ import annotations
-
 import ast
 import dis
 import inspect

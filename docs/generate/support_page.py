@@ -1,7 +1,5 @@
 """The tables of docs/reference/proxy-support.md: `make docs` writes them, and a test compares them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

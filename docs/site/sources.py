@@ -8,8 +8,6 @@ The repository has no CLI reference, so a page links a command to the section th
 the link's text. In the site, such a link leads to the command's section.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

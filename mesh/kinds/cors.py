@@ -1,7 +1,5 @@
 """The `CORS` filter of an http-route, which has the fields of the Kubernetes Gateway API's `HTTPCORSFilter`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from ipaddress import IPv6Address

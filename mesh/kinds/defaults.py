@@ -1,7 +1,5 @@
 """The kinds service-defaults, proxy-defaults, mesh and exported-services."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

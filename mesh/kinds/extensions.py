@@ -3,8 +3,6 @@
 Servers store `Arguments` without looking at them, as earlier releases did. Agents decode them with `read_extension`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The kinds for ingress, terminating and API gateways, and for their routes and certificates."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The kinds service-intentions (L4 and L7 authorization) and jwt-provider."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The declaration of a configuration entry kind: its fields, ACL permissions, and the services it refers to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from rostra.acl.authorizer import Authorizer

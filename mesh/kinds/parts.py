@@ -1,7 +1,5 @@
 """Field types, tables and validation rules that several kinds of entries share."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The filters with which a route of an API gateway restricts its clients: `ClientNetworks` and `MaxRequestBytes`."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterator
 from ipaddress import ip_network

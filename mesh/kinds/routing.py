@@ -1,7 +1,5 @@
 """The kinds that make up a discovery chain: service-router, service-splitter and service-resolver."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

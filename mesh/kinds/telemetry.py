@@ -3,8 +3,6 @@
 Only the entry `global` sets destinations and formats. A service's entry sets the sampling of its own traffic.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import NamedTuple

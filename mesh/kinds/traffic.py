@@ -1,7 +1,5 @@
 """The kinds fault-injection and rate-limit, which Consul lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

@@ -1,11 +1,7 @@
 """Eviction for caches whose entries can be in use, such as watches and leaves. Other caches use `LimitedMap`."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
-from typing import Generic, Protocol, TypeVar
-
-K = TypeVar("K")
+from typing import Protocol
 
 #: The number of entries in use that one addition may pass over.
 SKIPPED_MAX = 16
@@ -23,7 +19,7 @@ class Evictable(Protocol):
         """A value that changes when the entry is used."""
 
 
-class EvictionQueue(Generic[K]):
+class EvictionQueue[K]:
     """Chooses the entries to evict in constant time, by the second-chance algorithm. A cache hit costs nothing here.
 
     The oldest entry is evicted, unless it is held or was used since it was queued: then it is queued again. Nothing is

@@ -3,17 +3,12 @@
 `cachetools` is not used, because its lookups run in Python. Here they are those of a dict.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
+from typing import Any
 
 
-class LimitedMap(OrderedDict[K, V]):
+class LimitedMap[K, V](OrderedDict[K, V]):
     """Evicts the entries that were stored longest ago while the sizes of all values add up to more than `limit`.
 
     A value's size must not change while it is stored. To make a lookup count as a use, call `move_to_end`.

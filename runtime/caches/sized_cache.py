@@ -3,19 +3,15 @@
 `functools.lru_cache` limits only the number of entries, and one argument from a request can be 64 KiB long.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 #: The memory of an entry apart from the text of its arguments: the key, a small result and the dict's slot.
 ENTRY_BYTES = 1000
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def sized_cache(bytes_max: int, *, bytes_per_char: int = 8) -> Callable[[F], F]:
+def sized_cache[F: Callable[..., Any]](bytes_max: int, *, bytes_per_char: int = 8) -> Callable[[F], F]:
     """Cache a function's results, and forget them all when their estimated size would exceed `bytes_max`.
 
     An entry counts as `ENTRY_BYTES`, plus `bytes_per_char` for each character of its arguments. The default allows for

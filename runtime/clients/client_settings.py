@@ -4,8 +4,6 @@ The CLI, `rostra connect proxy` and `rostra.connect` all use this module, so fla
 same to each of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, NamedTuple

@@ -5,8 +5,6 @@ which changed in 3.13. Pass a context from here to every library that would othe
 between nodes (`runtime/tls/contexts.py`) and between proxies (`connect_proxy/tls.py`) have their own contexts.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from contextlib import suppress

@@ -7,8 +7,6 @@ An https:// URL is reached through `HTTPS_PROXY`, unless its host is loopback or
 not followed, so that signing keys come only from the configured URL and credentials are sent only to that URL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import os

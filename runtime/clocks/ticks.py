@@ -4,8 +4,6 @@ A wake-up of an idle process costs more than most periodic work. Choose periods 
 ticks. Work that needs a minimum pause, or that must not coincide among the processes of one host, uses its own timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -9,8 +9,6 @@ deletions by age wait for `SETTLE_S` even after a jump on which they agree.
 Every reading examines the host's clock, so no decision can fall between a jump and its detection.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

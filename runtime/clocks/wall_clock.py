@@ -4,8 +4,6 @@ The event loop's timers use monotonic time, which notices neither a clock change
 the wall clock for all waiters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Exponential backoff, for retry loops with and without an event loop."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field

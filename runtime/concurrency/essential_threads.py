@@ -4,20 +4,14 @@
 has its own. Nothing that writes to a disk may use them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import ParamSpec, TypeVar
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 _POOL = ThreadPoolExecutor(thread_name_prefix="essential")
 
 
-def in_essential_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+def in_essential_thread[**P, T](work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
     """Call `work` in a thread for which no optional work competes."""
     return asyncio.get_running_loop().run_in_executor(_POOL, partial(work, *args, **kwargs))

@@ -4,20 +4,16 @@ A read needs a *slot* while it runs. Each client gets a few, so a client with ma
 the number of results in memory stays limited. Most slots are reserved for clients that have none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.concurrency.tasks import wait_at_most
-
-C = TypeVar("C", bound=Hashable)
 
 #: While this many slots are taken, only a client without a slot gets one.
 SHARED_SLOTS = 8
@@ -52,7 +48,7 @@ class _Window:
 
 
 @dataclass(slots=True, eq=False)
-class Slot(Generic[C]):
+class Slot[C: Hashable]:
     """A read's place in the queue, and then its slot. `ReadQueue.leave` must be called in either case."""
 
     client: C
@@ -65,7 +61,7 @@ class Slot(Generic[C]):
         return self.admitted.is_set() or await wait_at_most(timeout_s, self.admitted.wait())
 
 
-class ReadQueue(Generic[C]):
+class ReadQueue[C: Hashable]:
     """A queue with `slots` in all, and `slots_per_client`. It calls `on_heavy` repeatedly for each heavy client."""
 
     def __init__(

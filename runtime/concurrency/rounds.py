@@ -5,17 +5,12 @@ slow between datacenters. Here the next call starts a tenth of a round trip afte
 its end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Generic, TypeVar
 
 from rostra.wire.errors import NoLeader, RostraError
-
-T = TypeVar("T")
 
 #: The pause between the starts of overlapping calls, as a fraction of the latest call's duration.
 GAP_SHARE = 0.1
@@ -27,14 +22,14 @@ OVERLAP_MAX = 16
 
 
 @dataclass(slots=True, eq=False)
-class _Key(Generic[T]):
+class _Key[T]:
     waiting: list[asyncio.Future[T]] | None = None  # the requests of the round that has not started yet
     rounds: int = 0  # started or not
     started_at: float = 0.0
     slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(OVERLAP_MAX))
 
 
-class Rounds(Generic[T]):
+class Rounds[T]:
     """Coalesces requests by key. `spawn` runs a coroutine as a task."""
 
     def __init__(self, spawn: Callable[..., asyncio.Task[object]]) -> None:
@@ -101,7 +96,7 @@ class Rounds(Generic[T]):
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-def _fail(waiters: list[asyncio.Future[T]], error: RostraError) -> None:
+def _fail[T](waiters: list[asyncio.Future[T]], error: RostraError) -> None:
     for waiter in waiters:
         if not waiter.done():
             waiter.set_exception(error)

@@ -4,17 +4,13 @@ Many parts share the few threads of `asyncio.to_thread`, and an exit waits for t
 So each kind of work that may wait for long has daemon threads of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class SideThreads:
@@ -27,7 +23,7 @@ class SideThreads:
         self._threads = 0
         self._waiting: dict[Future[Any], Callable[[], object]] = {}
 
-    async def run(self, work: Callable[..., T], *args: object) -> T:
+    async def run[T](self, work: Callable[..., T], *args: object) -> T:
         """Return `work(*args)`. If the caller is cancelled, work that has begun continues, until the process exits.
 
         Raises OSError if no thread can be started.

@@ -5,19 +5,14 @@ a server whether its cached results are current: one such request then serves ma
 one Raft ReadIndex round among many reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from rostra.wire.errors import NoLeader, RostraError
 
-T = TypeVar("T")
 
-
-class SingleFlight(Generic[T]):
+class SingleFlight[T]:
     """Lets concurrent waiters share one call of the async function `run`.
 
     That function's argument is the monotonic time at which the first of those waiters joined.

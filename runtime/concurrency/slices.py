@@ -9,8 +9,6 @@ However many tasks do this, they hold the loop for about `BUDGET_S` per iteratio
 (`wire/transport/scheduler.py`), so it never queues behind them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
@@ -19,11 +17,8 @@ from collections.abc import AsyncIterator, Callable, Hashable, Iterable
 from contextlib import suppress
 from io import BytesIO
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 #: The number of rows in one slice: about 0.3 ms for joined rows.
 SLICE_ROWS = 100
@@ -132,7 +127,7 @@ async def next_slice(lane: Hashable = "") -> None:
     await work_queue().turn(lane)
 
 
-async def in_slices(items: Iterable[T], size: int = SLICE_ROWS, lane: Hashable = "") -> AsyncIterator[list[T]]:
+async def in_slices[T](items: Iterable[T], size: int = SLICE_ROWS, lane: Hashable = "") -> AsyncIterator[list[T]]:
     """Yield the items in lists of up to `size`, and wait for a turn after each full list.
 
     A short input never waits. Other tasks run between the lists, so `items` must tolerate their changes.
@@ -145,7 +140,7 @@ async def in_slices(items: Iterable[T], size: int = SLICE_ROWS, lane: Hashable =
         await work_queue().turn(lane)
 
 
-async def each_in_slices(items: Iterable[T]) -> AsyncIterator[T]:
+async def each_in_slices[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Yield the items, and let other tasks run whenever producing and consuming them has taken `SLICE_S`.
 
     Unlike `in_slices`, this suits items of unknown cost. `items` must tolerate the changes that other tasks make.
@@ -158,7 +153,7 @@ async def each_in_slices(items: Iterable[T]) -> AsyncIterator[T]:
             until = clock() + SLICE_S
 
 
-async def sorted_in_slices(items: Iterable[T], key: Callable[[T], Any] | None = None) -> list[T]:
+async def sorted_in_slices[T](items: Iterable[T], key: Callable[[T], Any] | None = None) -> list[T]:
     """Return what `sorted` returns. `key` must be cheap. Items that are already in order need no merging."""
     rank: Callable[[T], Any] = key or (lambda item: item)
     runs: list[list[Any]] = []
@@ -177,7 +172,7 @@ async def sorted_in_slices(items: Iterable[T], key: Callable[[T], Any] | None = 
     return merged
 
 
-async def by_rank(ranked: Iterable[tuple[Any, T]]) -> list[T]:
+async def by_rank[T](ranked: Iterable[tuple[Any, T]]) -> list[T]:
     """Return the items of (rank, item) pairs, lowest rank first. Producing a pair may take any time."""
     pairs = await sorted_in_slices([pair async for pair in each_in_slices(ranked)], itemgetter(0))
     return list(map(itemgetter(1), pairs))
@@ -200,7 +195,7 @@ async def joined(parts: list[bytes], separator: bytes = b"", start: bytes = b"",
     return out.getvalue()
 
 
-class LargeDict(dict[K, T]):
+class LargeDict[K, T](dict[K, T]):
     """A dict that frees its entries over many loop iterations once its last user has dropped it."""
 
     __slots__ = ()
@@ -209,14 +204,14 @@ class LargeDict(dict[K, T]):
         free_in_slices(self)
 
 
-def free_in_slices(unused: dict[K, T]) -> None:
+def free_in_slices[K, T](unused: dict[K, T]) -> None:
     """Free the entries of a dict over many loop iterations. The caller must drop the dict, and not use it again."""
     if len(unused) > FREED_AT_ONCE:
         with suppress(RuntimeError):  # there is no loop to block
             asyncio.get_running_loop().call_soon(_free_some, unused)
 
 
-def _free_some(unused: dict[K, T]) -> None:
+def _free_some[K, T](unused: dict[K, T]) -> None:
     for _ in range(FREED_AT_ONCE):
         unused.popitem()
     free_in_slices(unused)

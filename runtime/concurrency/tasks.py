@@ -9,20 +9,16 @@ No task fails silently or outlives `Tasks.stop`, and tests/unit/test_owners.py c
 tasks. Threads are not supervised: an uncaught exception in a thread ends the process (`exit_on_thread_crash`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from rostra.runtime.concurrency.backoff import Backoff
 from rostra.runtime.observability import conditions, log_queue
 from rostra.runtime.observability import log as _log
 from rostra.wire.errors import RostraError
-
-T = TypeVar("T")
 
 AGAIN_MIN_S = 0.2
 AGAIN_MAX_S = 10.0
@@ -54,7 +50,7 @@ class Tasks:
         self._running: dict[asyncio.Task[object], str] = {}
         self.stopped = False
 
-    def start(self, name: str, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
+    def start[T](self, name: str, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
         """Run a coroutine as a task, until it ends or `stop` cancels it.
 
         If `stop` has already been called, close the coroutine and raise RuntimeError.
@@ -169,7 +165,7 @@ async def _restart(
             conditions.clear(name)
 
 
-def on_failure(task: asyncio.Task[T], react: Callable[[], object]) -> asyncio.Task[T]:
+def on_failure[T](task: asyncio.Task[T], react: Callable[[], object]) -> asyncio.Task[T]:
     """Call `react` if the task raises, to end whatever depends on the task. Return the task."""
 
     def ended(task: asyncio.Task[T]) -> None:

@@ -1,7 +1,5 @@
 """The token bucket behind every rate limit. It reads no clock: the caller passes a monotonic time, in seconds."""
 
-from __future__ import annotations
-
 import math
 
 

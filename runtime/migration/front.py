@@ -1,7 +1,5 @@
 """How a request reaches Consul's agent on a host where Rostra's agent has taken over Consul's ports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The obstacles to fronting a host and to undoing that. Rostra's agent shares them with `rehearse` and the previews."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterator, Mapping
 from typing import Any

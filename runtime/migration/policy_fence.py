@@ -6,8 +6,6 @@ they can be restored from Consul alone.
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

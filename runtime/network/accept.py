@@ -1,7 +1,5 @@
 """Accepts connections without starting TLS, so that `tls.contexts.Handshakes` can limit the concurrent handshakes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

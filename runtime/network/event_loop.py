@@ -6,22 +6,19 @@ libraries that call them are safe. `create_server` and `create_datagram_endpoint
 tests/unit/test_lookups.py enforces these rules.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from rostra.runtime.network import names
 
-T = TypeVar("T")
 AddressInfo = tuple[int, int, int, str, Any]
 
 
-def run(main: Coroutine[object, object, T], *, use_uvloop: bool = False) -> T:
+def run[T](main: Coroutine[object, object, T], *, use_uvloop: bool = False) -> T:
     """Run a coroutine on a new event loop, like `asyncio.run`."""
     with asyncio.Runner(loop_factory=_uvloop_class() if use_uvloop else _SelectorLoop) as runner:
         return runner.run(main)

@@ -3,8 +3,6 @@
 Cloud load balancers and connection trackers drop a flow after as little as four idle minutes, and tell neither end.
 """
 
-from __future__ import annotations
-
 import socket
 
 KEEPALIVE_OPTIONS = (

@@ -5,8 +5,6 @@ Ports that other nodes and proxies dial are *dual-stack*: one socket on `::` als
 other sockets serve one IP version, so that `0.0.0.0` and `::` can share a port, and a stored socket keeps its meaning.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Container, Iterable, Iterator

@@ -12,8 +12,6 @@ Coroutines use this module through `runtime/network/event_loop.py`. It does not 
 proxy must stay small.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import resource

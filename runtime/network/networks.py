@@ -1,7 +1,5 @@
 """The allow list of networks from which other nodes may connect, as set by `serf_lan_allowed_cidrs`."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Find the transparent proxies' redirects that are confirmed on this host, and those that are in force."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -5,8 +5,6 @@ host's credentials. Metadata addresses are therefore refused, unless `check_targ
 is checked, never the name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from ipaddress import IPv6Address, ip_address, ip_network
 from typing import Final

@@ -8,8 +8,6 @@ A page has two ways to reach a port that only its user can reach:
 Each test here relies only on headers that a page cannot remove or, where their value matters, cannot set.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress

@@ -6,8 +6,6 @@ it has a problem, and `clear` when it works again. A *defect* is an exception th
 part needs no code there. Any thread may call these functions.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ Used by the CLI's output layer and by the programs' error messages. Backslashes 
 the same result as escaping once.
 """
 
-from __future__ import annotations
-
 import re
 
 #: DEL and C1 controls, bidirectional marks, overrides and isolates, line and paragraph separators, surrogates, the byte

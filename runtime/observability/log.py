@@ -7,8 +7,6 @@ that are named like secrets, and anything that looks like a private key, are pri
 not log. In a long-running program, writing a line never blocks: see `log_queue.py`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys
@@ -183,7 +181,7 @@ class Log:
             _bound = _structlog()
         try:
             _bound.emit(level, self.name, event, fields)
-        except (OSError, ValueError):  # a closed or full stderr must not take the program down
+        except OSError, ValueError:  # a closed or full stderr must not take the program down
             pass
 
 

@@ -4,8 +4,6 @@ The reader is an HTTP client, or an agent that reads the log of its server proce
 reader. The reader loses lines instead, and is told how many.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterator

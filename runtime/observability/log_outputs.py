@@ -6,8 +6,6 @@ output never stops the process: one warning goes to standard error, and the outp
 any output misses are counted, and reported as a condition.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -7,8 +7,6 @@ Every long-running program calls `protect_streams` first, and `exit_now` in plac
 neither asyncio nor logging, because the built-in proxy must stay small.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import math

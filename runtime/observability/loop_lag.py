@@ -12,8 +12,6 @@ For benchmarks (bench/agent/loop_lag.py), the environment variable ROSTRA_LOOP_T
 interval of 1 ms costs 3% CPU. With 0, every loop iteration is measured, and the loop never sleeps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

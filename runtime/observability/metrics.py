@@ -6,8 +6,6 @@ dataclass fields instead, which is cheaper. `counters_to_map` turns such a datac
 `Metrics.take` imports that map.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time
@@ -15,7 +13,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import fields
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -32,7 +30,6 @@ RECENT_S = 10.0
 
 Labels = tuple[tuple[str, str], ...]
 Series = tuple[str, Labels]
-T = TypeVar("T")
 
 
 class Histogram:
@@ -298,7 +295,7 @@ class Metrics:
                 add(name, "histogram", _buckets(h, labels, 1))
         return "".join(line for lines in families.values() for line in lines)
 
-    def _shown(self, values: Mapping[Series, T]) -> list[tuple[Series, T]]:
+    def _shown[T](self, values: Mapping[Series, T]) -> list[tuple[Series, T]]:
         """Return the series that the show and hide rules allow, sorted by name, with the metric prefix added to each
         name.
         """

@@ -4,8 +4,6 @@ The message of an unexpected exception often quotes a value, as in `KeyError: '<
 from other text. So these functions keep the exception's type and its place in the source, and omit its message.
 """
 
-from __future__ import annotations
-
 import os
 import traceback
 

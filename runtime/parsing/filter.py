@@ -8,8 +8,6 @@ so length and depth are limited, and regular expressions take linear time (RE2).
 https://developer.hashicorp.com/consul/api-docs/features/filtering; docs/reference/differences.md has the differences.
 """
 
-from __future__ import annotations
-
 import difflib
 import functools
 import time
@@ -376,7 +374,7 @@ class _Leaf:
             if kind is Kind.SWITCH:
                 return BOOLEANS[self.wanted]
             return int(self.wanted, 0)
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             what = "ParseBool" if kind is Kind.SWITCH else "ParseInt"
             raise BadRequest(
                 f'Failed to coerce value "{self.wanted}" for selector "{self.selector}": '

@@ -4,8 +4,6 @@ All programs and the CLI use it, and each checks the flag names and reports erro
 module at startup, so it must stay free of slow imports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 #: How Go reads a boolean, in flags and in the parameters of a request.

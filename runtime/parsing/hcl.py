@@ -7,8 +7,6 @@ label adds a level: `service "web" { … }` is {"service": {"web": {…}}}. `${�
 `parse_entries` is for ACL rules, of which none may be lost: it merges nothing and keeps every repeated key.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any

@@ -7,8 +7,6 @@ failure is an `InputError` that names the file and never repeats a secret. The n
 Every command imports this module, so it imports little at start.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import re
@@ -184,7 +182,7 @@ def in_memory(pem: str) -> Iterator[str]:
         yield f"/proc/self/fd/{file.fileno()}"
 
 
-def _chunks(name: str) -> Generator[bytes, None, None]:
+def _chunks(name: str) -> Generator[bytes]:
     """Yield the bytes of a file as they arrive."""
     if name == STDIN and sys.stdin is None:
         raise InputError(name, "it is closed")

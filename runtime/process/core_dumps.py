@@ -6,8 +6,6 @@ PR_SET_DUMPABLE is not used, because it would also hide /proc/self from the proc
 every exec resets it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import resource
 

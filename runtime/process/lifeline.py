@@ -7,8 +7,6 @@ loop may be busy. The child stays in the parent's session and process group. It 
 parent can shut it down in an orderly way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Restarts this program in its own process, so that no service manager is needed and the process ID stays the same."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

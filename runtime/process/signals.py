@@ -5,8 +5,6 @@ Such signals get a handler here instead of SIG_IGN, because `exec` resets a hand
 program. Call these functions on the main thread. Every entry point imports this module first, so it must stay small.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -10,8 +10,6 @@ A lock holder keeps working while its request waits, so the wait has a limit (`w
 At some other starts (`agent/restarts.py`), the agent opens its HTTP sockets early, and they wait here in the same way.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

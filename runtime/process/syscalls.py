@@ -6,8 +6,6 @@ omit newer calls and constants, even though the running kernel has them. Every f
 
 # ruff: noqa: TID251
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Callable

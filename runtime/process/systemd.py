@@ -10,8 +10,6 @@ Importing this module removes systemd's variables from the environment, so that 
 it before starting any child process.
 """
 
-from __future__ import annotations
-
 import atexit
 import faulthandler
 import math

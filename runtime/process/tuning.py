@@ -7,8 +7,6 @@ caches would stall DNS, and one of a large state would last longer than an elect
 if they use far more memory than their data explains. An agent also does so while it is small.
 """
 
-from __future__ import annotations
-
 import gc
 import resource
 import sys

@@ -1,16 +1,12 @@
 """Callbacks from a part to its owner that make no reference cycle, so both are freed without the garbage collector."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from types import MethodType
-from typing import Any, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Any, cast
 
 
-def weakly(callback: F) -> F:
+def weakly[F: Callable[..., Any]](callback: F) -> F:
     """Wrap a bound method so that it does not keep its object alive. Once that is gone, a call does nothing.
 
     Any other callable is returned unchanged.

@@ -4,8 +4,6 @@ A caller waits for its write, but only for a grace period. The change then appli
 background. A condition says so until the disk has caught up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

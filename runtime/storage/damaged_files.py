@@ -4,8 +4,6 @@ A reader passes a function that parses the content. Any exception from that func
 no reader has to foresee the kinds of damage. Messages never quote the content, which may be secret.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil
@@ -13,14 +11,11 @@ import stat
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from rostra.runtime.observability import conditions
 from rostra.runtime.storage.data_files import FILES, SET_ASIDE_SUFFIX
 from rostra.runtime.storage.files import write_durably
 from rostra.wire.errors import Conflict
-
-T = TypeVar("T")
 
 #: A larger file counts as damaged.
 FILE_BYTES_MAX = 256 << 20
@@ -40,7 +35,7 @@ class Damaged(Exception):
     """A file cannot be read or parsed. The argument says why."""
 
 
-def read(path: Path, parse: Callable[[bytes], T], bytes_max: int = FILE_BYTES_MAX) -> T | None:
+def read[T](path: Path, parse: Callable[[bytes], T], bytes_max: int = FILE_BYTES_MAX) -> T | None:
     """Return the parsed content of a file, or None if it is missing. Changes nothing.
 
     Raises Damaged, or OSError if the process lacks memory or file descriptors. `parse` may raise UnusableData.
@@ -52,7 +47,7 @@ def read(path: Path, parse: Callable[[bytes], T], bytes_max: int = FILE_BYTES_MA
         if status.st_size > bytes_max:
             raise Damaged(f"it is larger than {bytes_max} bytes")
         data = path.read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         if error.errno in _OUT_OF_RESOURCES:
@@ -60,13 +55,13 @@ def read(path: Path, parse: Callable[[bytes], T], bytes_max: int = FILE_BYTES_MA
         raise Damaged(f"it cannot be read: {error.strerror}") from None
     try:
         return parse(data)
-    except (UnusableData, MemoryError, ImportError, OSError):
+    except UnusableData, MemoryError, ImportError, OSError:
         raise
     except Exception:
         raise Damaged("its content is invalid" if data else "it is empty") from None
 
 
-def read_essential(path: Path, parse: Callable[[bytes], T], remedy: str) -> T | None:
+def read_essential[T](path: Path, parse: Callable[[bytes], T], remedy: str) -> T | None:
     """Like `read`, but raise UnusableData with the path and the remedy if the file is damaged."""
     try:
         return read(path, parse)
@@ -74,7 +69,7 @@ def read_essential(path: Path, parse: Callable[[bytes], T], remedy: str) -> T | 
         raise UnusableData(f"{path}: damaged ({damage}); restore it, or {remedy}") from None
 
 
-def read_expendable(path: Path, parse: Callable[[bytes], T], bytes_max: int = FILE_BYTES_MAX) -> T | None:
+def read_expendable[T](path: Path, parse: Callable[[bytes], T], bytes_max: int = FILE_BYTES_MAX) -> T | None:
     """Like `read`, but set a damaged file aside and return None, so that the caller rebuilds it like a missing one."""
     try:
         return read(path, parse, bytes_max)

@@ -3,8 +3,6 @@
 The format version is stored in the file `<data_dir>/format`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -57,7 +55,7 @@ class DataDirectory:
         check_format(directory)  # before anything is touched
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        except (FileExistsError, NotADirectoryError):
+        except FileExistsError, NotADirectoryError:
             raise BadRequest(f"data directory {directory}: is not a directory") from None
         except OSError as e:
             raise BadRequest(f"data directory {directory}: cannot be created: {e.strerror}") from None

@@ -4,8 +4,6 @@ A damaged *essential* file stops the node at startup, and is left unchanged. A d
 and rebuilt (`damaged_files.py`). docs/internals/data-directory.md describes the contents.
 """
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Atomic and durable file writes, for everything in a data directory."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import tempfile

@@ -5,8 +5,6 @@ Servers know only the public key, and encrypt to it with HPKE (RFC 9180). The fi
 key ID is the start of the SHA-256 of the public key, so it also serves as a checksum.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os
@@ -66,7 +64,7 @@ class RecoveryKey:
         """Decrypt what `encrypt` produced for this key. Raises BadRequest."""
         try:
             return bytes(_suite().decrypt(data, self.private_key, info=_INFO))
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise BadRequest(f"recovery key {self.id} cannot decrypt the snapshot: it was modified") from None
 
 
@@ -78,7 +76,7 @@ def encrypt(public_key: bytes, data: bytes) -> bytes:
     """Encrypt to a recovery key. Raises BadRequest if `public_key` is not usable."""
     try:
         return bytes(_suite().encrypt(data, X25519PublicKey.from_public_bytes(public_key), info=_INFO))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise BadRequest("the public key is not a valid X25519 key of 32 bytes") from None
 
 

@@ -3,8 +3,6 @@
 Each protection is an empty file, so no damage can open a host, and a full disk can still record it.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -13,8 +13,6 @@ chain, and a resumed TLS session has no chain. Without anchors, Envoy's SPIFFE v
 certificate's first URI.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

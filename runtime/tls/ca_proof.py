@@ -4,8 +4,6 @@ The proof is the certificate chain, and its key's signature of the node's key ha
 node key, so no other node can replay the proof. The functions here read files or verify signatures, and so block.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -51,7 +49,7 @@ def proof_problem(proof: object, key_hash: str, cas_pem: str, now: datetime) -> 
         return _chain_problem(chain, x509.load_pem_x509_certificates(cas_pem.encode()), now)
     except InvalidSignature:
         return "its key is not that of its certificate"
-    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension):
+    except ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension:
         return "its certificate cannot be read"
 
 

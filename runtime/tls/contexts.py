@@ -7,8 +7,6 @@ locking out others by stalling or flooding handshakes. This module does not know
 may do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib
@@ -243,7 +241,7 @@ class HttpsFiles(NamedTuple):
             text = "\n".join(_CERTIFICATE.findall(_read_pem(path)))
             try:
                 ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(cadata=text)
-            except (ssl.SSLError, ValueError):
+            except ssl.SSLError, ValueError:
                 raise ValueError(f"{path}: it has no certificates as PEM") from None
             found.append(text)
         return "\n".join(found)

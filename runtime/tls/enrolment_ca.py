@@ -5,8 +5,6 @@ Every holder of the cluster secret (`encrypt`) derives the same CA: HKDF(secret)
 inside the functions that need it, to keep `rostra keygen` fast.
 """
 
-from __future__ import annotations
-
 import base64
 import datetime
 import hashlib

@@ -16,8 +16,6 @@ a server can open its state and renew it.
     <data_dir>/tls/lived.json    marks that a server has run with this key, see server/members/incarnation.py
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import hashlib
@@ -474,7 +472,7 @@ def has_certificate(data_dir: str | os.PathLike[str]) -> bool:
 
     try:
         certificate = x509.load_pem_x509_certificate((directory / "issued.pem").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     with suppress(Damaged):  # opening the identity reports a damaged key
         key = damaged_files.read(directory / "node.key", _parse_key)
@@ -564,7 +562,7 @@ def _certified_id(path: Path, key: ec.EllipticCurvePrivateKey) -> str:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
         return str(uuid.UUID(uri.removeprefix(NODE_URI))) if key_hash_of(certificate) == key_hash_of(key) else ""
-    except (OSError, ValueError, x509.ExtensionNotFound):
+    except OSError, ValueError, x509.ExtensionNotFound:
         return ""
 
 

@@ -7,8 +7,6 @@ CA's certificate, and the node never sends the secret. The node trusts only the 
 hash of a server's public key; a server that is not listed must prove itself (`server_proof.py`).
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import ssl
@@ -60,5 +58,5 @@ def parse_join_token(text: str) -> JoinToken:
         ):
             raise ValueError
         return JoinToken(secret, ssl.DER_cert_to_PEM_cert(ca_der), known)
-    except (binascii.Error, TypeError, ValueError, AttributeError):
+    except binascii.Error, TypeError, ValueError, AttributeError:
         raise BadRequest("the join token is damaged: copy the whole line, or create a new token") from None

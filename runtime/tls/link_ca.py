@@ -9,8 +9,6 @@ pins an earlier CA therefore accepts the new one. The certificates do not expire
 that was down for long, and every server can issue itself a new certificate anyway.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ssl
 from collections.abc import Sequence

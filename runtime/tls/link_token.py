@@ -7,8 +7,6 @@ establishing server proves that it has the token with a certificate of that CA. 
 `keys`, which are prefixes of the hashes of their public keys, so a rotation of the cluster CA leaves a token valid.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib
@@ -80,7 +78,7 @@ def parse_link_token(text: str) -> LinkToken:
         ):
             raise ValueError
         return LinkToken(secret, issuer, cluster_id, invited, expires_ms, addresses, tuple(key.hex() for key in keys))
-    except (binascii.Error, TypeError, ValueError, AttributeError):
+    except binascii.Error, TypeError, ValueError, AttributeError:
         raise BadRequest("the link token is damaged: copy the whole line, or create a new token") from None
 
 

@@ -4,8 +4,6 @@ The TLS servers of asyncio and uvloop process all pending ClientHellos in one ev
 of stalled handshakes. Here `Handshakes` limits both, and client addresses are served round-robin.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@ In an indirect probe, other agents relay the nonce to the node and the proof bac
 need not be trusted.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 
@@ -47,7 +45,7 @@ def is_proof(proof: object, name: str, key_hash: str, nonce: bytes) -> bool:
         if not isinstance(key, ec.EllipticCurvePublicKey):
             return False
         key.verify(proof[_KEY_BYTES:], _signed(name, nonce), ec.ECDSA(hashes.SHA256()))
-    except (InvalidSignature, UnsupportedAlgorithm, ValueError):
+    except InvalidSignature, UnsupportedAlgorithm, ValueError:
         return False
     return True
 

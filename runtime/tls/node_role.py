@@ -5,8 +5,6 @@ because a server can still have such a certificate from an early release. So cli
 server replaces the certificate that it got before it was admitted.
 """
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from typing import Any

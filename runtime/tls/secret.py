@@ -4,8 +4,6 @@ A node uses the secret only to prove that it may join the cluster and get a cert
 secret.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import functools
@@ -57,7 +55,7 @@ def parse_secret(text: str) -> Secret:
     text = text.strip()
     try:
         raw = base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise BadRequest(f"encrypt: not base64; {_HOW_TO}") from None
     if len(raw) not in SECRET_BYTES:
         raise BadRequest(f"encrypt: {len(raw)} bytes, but must be 16, 24 or 32; {_HOW_TO}")

@@ -4,8 +4,6 @@ Clients have certificates from the cluster CA too, but only servers hold the CA'
 of both TLS keys of the connection, so no other node can replay it.
 """
 
-from __future__ import annotations
-
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization

@@ -9,8 +9,6 @@ event loop, so no data can leak between connections. A partly received record is
 are buffered in the underlying plain transport.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

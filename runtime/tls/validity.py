@@ -1,8 +1,6 @@
 """Chooses which certificate to serve when the one that the servers have just issued is not valid on this host."""
 
-from __future__ import annotations
-
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from rostra.runtime.clocks.wall_clock import show_time
 
@@ -39,10 +37,7 @@ class _Certificate(Protocol):
     def validity(self) -> Validity: ...
 
 
-_C = TypeVar("_C", bound=_Certificate)
-
-
-class Renewal(Generic[_C]):
+class Renewal[C: _Certificate]:
     """The attempts to replace one certificate.
 
     If this host's clock is behind, every new certificate is from the future. The one that becomes valid first is
@@ -50,9 +45,9 @@ class Renewal(Generic[_C]):
     """
 
     def __init__(self) -> None:
-        self._soonest: _C | None = None
+        self._soonest: C | None = None
 
-    def choose(self, current: _C | None, issued: _C, now_s: float) -> tuple[_C, str]:
+    def choose(self, current: C | None, issued: C, now_s: float) -> tuple[C, str]:
         """Return the certificate to serve, and the problem that calls for another attempt, or ""."""
         soonest = self._soonest
         if soonest is not None and max(now_s, soonest.validity.begin_s) < issued.validity.begin_s:

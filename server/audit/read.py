@@ -7,8 +7,6 @@ The output is one JSON object per line. The `Chain` field of each line is a hash
 contains no KV values, secrets or token hashes.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib
@@ -295,7 +293,7 @@ def check_lines(lines: Iterable[bytes]) -> tuple[int, str]:
             line = json.loads(text)
             expected = line.pop("Chain")
             signature = line.pop("Signature", "")
-        except (ValueError, KeyError, AttributeError, TypeError):
+        except ValueError, KeyError, AttributeError, TypeError:
             raise ValueError(f"line {number}: it is not an audit record") from None
         chain = _next_chain(chain, line)
         if expected != chain:
@@ -320,7 +318,7 @@ def is_signed_by(certificate_pem: str, signature: str, chain: str) -> bool:
         if not isinstance(key, ec.EllipticCurvePublicKey):
             return False
         key.verify(base64.b64decode(signature), chain.encode(), ec.ECDSA(hashes.SHA256()))
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return True
 

@@ -14,8 +14,6 @@ that are signed together with that line could have been changed earlier, so `rea
     <data_dir>/server/audit-length              the number of lines in `chain`, which reveals the loss of its end
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json
@@ -183,7 +181,7 @@ def _parse_line(text: bytes) -> dict[str, str] | None:
         line: dict[str, str] = json.loads(text)
         base64.b64decode(line["signature"])
         return line if all(isinstance(line[name], str) for name in _FIELDS) else None
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return None
 
 

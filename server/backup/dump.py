@@ -6,8 +6,6 @@ above the dump's index, unless it can be a copy from a primary datacenter. The m
 signing key. Private keys in a dump are encrypted ("sealed", see `ca/sealing.py`), and only servers decrypt them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ refuse their tokens and close their proxies. The cluster keeps its ID, its CAs a
 are removed, and their keys are revoked. `Rebuild` works in memory; only `Rebuild.write` touches the data directory.
 """
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import time

@@ -8,8 +8,6 @@ modified snapshot.
     the plaintext, in msgpack:          [SHA-256, [chunk of `state/engine/snapshot.py`…]]
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ No server is involved. `save` writes to a temporary file, and renames it only wh
 restorable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any

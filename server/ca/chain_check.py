@@ -5,8 +5,6 @@ A handshake finds problems that parsing misses, such as constraints on names, ke
 here block.
 """
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 

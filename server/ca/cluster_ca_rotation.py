@@ -5,8 +5,6 @@ nodes have a certificate from the new CA, the leader drops the previous CA. This
 rotation is waiting for. See `state/membership/cluster_ca.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from rostra.runtime.clocks.trusted_clock import is_in_future

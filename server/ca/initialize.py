@@ -4,8 +4,6 @@ CA's root.
 The first leader does this after its election.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -5,8 +5,6 @@ Every server signs leaves and node certificates, with random serial numbers. Mes
 Consul's, which Envoy and other clients expect. `runtime/tls/contexts.py` creates the CSRs.
 """
 
-from __future__ import annotations
-
 import datetime
 import functools
 import hashlib

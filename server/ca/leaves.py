@@ -1,7 +1,5 @@
 """Signs leaf certificates for services and agents. Every server signs, within the CA's configured rate limits."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Sequence

@@ -5,13 +5,11 @@ Any server handles an operator's request, but only the leader performs the autom
 in the Raft log, so a new leader continues the rotation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.clocks.wall_clock import show_time
@@ -89,7 +87,6 @@ RENEWAL_AGAIN_S = 600.0
 REPAIR_AGAIN_S = 20.0
 ALARM_AGAIN_S = 3600.0
 _ROOT_HAS_CHANGED = "the provider's root has changed: if that is intended, run `rostra connect ca rotate`"
-_T = TypeVar("_T")
 
 
 class _Outcome(NamedTuple):
@@ -528,7 +525,7 @@ class MeshCa:
         secrets = provider.secrets() | {INTERMEDIATE_KEY: key_pem}
         return {kind + root.id: seal(kind + root.id, secret) for kind, secret in secrets.items()}
 
-    async def _with_nodes(self, work: Callable[..., _T], ca: Authority, *args: object) -> _T:
+    async def _with_nodes[T](self, work: Callable[..., T], ca: Authority, *args: object) -> T:
         """Call `work(ca, nodes, *args)` in a thread, where `nodes` is a copy of the members and their trust reports.
 
         Scanning all nodes on the event loop would block it.

@@ -4,8 +4,6 @@ A certificate is issued for the key that the node presented in the TLS handshake
 has for that key. The request cannot choose the key or the name.
 """
 
-from __future__ import annotations
-
 import secrets
 
 from rostra.runtime.caches.limited_map import LimitedMap

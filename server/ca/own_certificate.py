@@ -5,8 +5,6 @@ so renewal waits until this server is in the replicated member list. It needs no
 this server's own state. Servers therefore recover from any downtime.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 
@@ -59,7 +57,7 @@ class OwnCertificate:
             self._trust_changed.clear()
             try:
                 is_done = await self._certify()
-            except (NoLeader, Timeout):
+            except NoLeader, Timeout:
                 is_done = False
             except RostraError as e:
                 problem = f"this server cannot renew its certificate from the cluster CA: {e.message}"

@@ -5,12 +5,10 @@ provider's outage does not affect the mesh. `chain_check.py` tests every certifi
 Provider calls block, and raise BadRequest.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.server.ca import issue
@@ -24,7 +22,6 @@ from rostra.wire.errors import BadRequest
 #: Timeout for one call to a provider.
 PROVIDER_S = 20.0
 _THREADS = SideThreads(8, "CA provider")
-_T = TypeVar("_T")
 
 
 class Provider(Protocol):
@@ -124,7 +121,7 @@ def new_provider(
     return BuiltIn(root_pem, key_pem)
 
 
-async def call_provider(work: Callable[..., _T], *args: object) -> _T:
+async def call_provider[T](work: Callable[..., T], *args: object) -> T:
     """Run a blocking call to a CA provider in a thread. Raises BadRequest if it takes more than `PROVIDER_S`
     seconds.
     """

@@ -8,8 +8,6 @@ No step depends on how long another one took, so a network partition only delays
 not possible in the current state, its function raises Conflict with advice on what to do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import islice

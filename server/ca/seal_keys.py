@@ -5,8 +5,6 @@ generates a new key and has a quorum store it on disk. Only then does it propose
 durable as the entry. A server that lacks a key fetches it from the other servers. Only Raft members receive keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os
@@ -27,7 +25,7 @@ from rostra.server.rpc.fanout import call_servers
 from rostra.server.rpc.method import by_node_key, handle, method_table
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Denied, Internal, NoLeader
-from rostra.wire.methods import Done, Method, Reply, Request, RequestOf
+from rostra.wire.methods import Done, Method, RequestOf
 from rostra.wire.methods.ca import SEAL_KEY_FETCH, SEAL_KEY_STORE, SealKey, SealKeyName
 
 DIRECTORY = "seal-keys"
@@ -132,7 +130,9 @@ class SealKeys:
         self._keys[_name_of(key)] = key
         return is_stored
 
-    async def ask_others(self, method: Method[Request, Reply], args: RequestOf[Request]) -> dict[str, Reply]:
+    async def ask_others[Request, Reply](
+        self, method: Method[Request, Reply], args: RequestOf[Request]
+    ) -> dict[str, Reply]:
         """Call a method on all other Raft members. Return the replies that arrive within `ASK_S` seconds, by
         server ID.
         """

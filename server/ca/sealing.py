@@ -4,8 +4,6 @@ A snapshot passes through agents and backup servers, which may read its data but
 services. A sealed key is the base64 of a nonce followed by the AES-GCM ciphertext.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 from collections.abc import Sequence
@@ -39,7 +37,7 @@ def unseal(secrets: Sequence[Secret], name: str, sealed: str) -> str:
     for secret in secrets:
         try:
             return _cipher(secret).decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], name.encode()).decode()
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             continue
     raise BadRequest(
         "the keys of the mesh's CA in this snapshot open only with the `encrypt` of the cluster that it is from:"

@@ -6,8 +6,6 @@ are read only from those directories. Otherwise a configuration that is set thro
 `SECRET_DIRS`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePath

@@ -1,7 +1,5 @@
 """The configuration of the mesh CA, with the names and limits of Consul's `/v1/connect/ca/configuration`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple, TypedDict, cast

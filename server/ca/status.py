@@ -1,7 +1,5 @@
 """Pure functions that build the response of `GET /v1/connect/ca/status`."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Sequence
 from heapq import nsmallest
 from typing import NamedTuple

@@ -4,8 +4,6 @@
 the mesh with the mount's default issuer. Everything here blocks, and raises BadRequest.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -101,7 +99,7 @@ class Vault:
                 return int(known["ttl"]), False
             left_s = int(client.data("auth/token/renew-self", {}, part="auth")["lease_duration"])
             return left_s, left_s >= 0.9 * int(known.get("period") or known.get("creation_ttl", 0))
-        except (ValueError, LookupError, TypeError, OverflowError):
+        except ValueError, LookupError, TypeError, OverflowError:
             raise BadRequest("Vault's response about its token has no lifetime") from None
 
     @property
@@ -180,7 +178,7 @@ def _certificates(data: dict[str, Any]) -> list[x509.Certificate]:
     try:
         texts = [data["certificate"], data.get("issuing_ca", ""), *(data.get("ca_chain") or ())]
         return x509.load_pem_x509_certificates("\n".join(texts).encode())
-    except (ValueError, LookupError, TypeError, x509.InvalidVersion):
+    except ValueError, LookupError, TypeError, x509.InvalidVersion:
         raise BadRequest("Vault's response has no certificate") from None
 
 
@@ -201,6 +199,6 @@ def _chain(first: x509.Certificate, known: list[x509.Certificate]) -> list[x509.
 def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True

@@ -1,7 +1,5 @@
 """Requests to Vault's HTTP API, with the TLS settings of the CA's configuration. They block, and raise BadRequest."""
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -142,7 +140,7 @@ class VaultClient:
         """
         try:
             text = "; ".join(json.loads(response)["errors"])
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             return "is that the address of the active Vault?"
         for secret in (self.token, *self.hidden):
             if len(secret) >= 4:  # a shorter one would match parts of words
@@ -159,14 +157,14 @@ def _tls(config: ProviderConfig, token_dirs: Sequence[str]) -> Tls:
     name: Literal["CAFile", "CAPath"] = "CAFile" if "CAFile" in config else "CAPath"
     try:
         context = client_context(ca_pem=_trusted(config, name), verify=not config.get("TLSSkipVerify"))
-    except (OSError, InputError):
+    except OSError, InputError:
         raise BadRequest(f"{name}: this server cannot read certificates from {config.get(name)}") from None
     if files := client_certificate_files(config):
         try:
             cert_file, key_file = (_regular(str(within_token_dirs(*one, token_dirs))) for one in files.items())
             with pem_path(cert_file) as cert, pem_path(key_file) as key:
                 context.load_cert_chain(cert, key, password="")
-        except (OSError, ValueError, InputError):
+        except OSError, ValueError, InputError:
             raise BadRequest(
                 f"CertFile, KeyFile: this server cannot read a certificate from {config['CertFile']}"
                 f" and its key, without a password, from {config['KeyFile']}"

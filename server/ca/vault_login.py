@@ -6,8 +6,6 @@ content is sent to Vault's `Address`, a file is refused unless it looks like the
 `secret_files.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, NotRequired, TypedDict
@@ -104,7 +102,7 @@ def _read(file: _File, name: str, token_dirs: Sequence[str]) -> str:
     try:
         path = within_token_dirs(where, name, token_dirs)
         text = read_text(str(path), CREDENTIAL_CHARS_MAX).strip() if path.is_file() else None
-    except (OSError, ValueError, InputError):
+    except OSError, ValueError, InputError:
         text = None
     if text is None or (text and not file.form.fullmatch(text)):
         raise BadRequest(f"{where}: this server cannot read {name}, or the file has more than a {file.field}")

@@ -5,8 +5,6 @@ renews each token at half of its TTL, or sooner. It renews the active root's tok
 rollback would use. With an `AuthMethod` there is nothing to renew, because servers log in for each use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rostra.runtime.clocks.ticks import next_tick

@@ -1,7 +1,5 @@
 """Reports this site's primary, local overrides, mesh gateways and quotas, for `rostra doctor` and the alerts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

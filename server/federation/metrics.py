@@ -1,7 +1,5 @@
 """The form in which the parts of federation report their metrics."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

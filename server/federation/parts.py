@@ -1,7 +1,5 @@
 """Builds the parts of federation for one server, and lists their RPC methods and background tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from pathlib import Path

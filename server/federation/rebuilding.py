@@ -4,8 +4,6 @@ No server of the site runs yet, so the command connects by itself, with the link
 connection can only compare: the other site neither counts it as its link nor sends requests over it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

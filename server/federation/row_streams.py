@@ -1,11 +1,9 @@
 """Sends, relays and reads the byte streams on which replication and imports copy rows between sites."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 
@@ -16,11 +14,10 @@ from rostra.wire.errors import NoLeader, RostraError
 from rostra.wire.rpc import CHUNK_BYTES, ByteStream, ServedBytes
 from rostra.wire.transport.frames import pack
 
-T = TypeVar("T")
 Read = Callable[[], Awaitable[bytes | None]]
 
 
-def in_chunks(items: Iterable[T], size_of: Callable[[T], int], count_max: int, bytes_max: int) -> Iterator[list[T]]:
+def in_chunks[T](items: Iterable[T], size_of: Callable[[T], int], count_max: int, bytes_max: int) -> Iterator[list[T]]:
     """Split items into lists of at most `count_max` items and, unless a single one is larger, `bytes_max`."""
     chunk: list[T] = []
     size = 0
@@ -104,6 +101,6 @@ class Messages:
                 raise NoLeader(f"{self._sender} has ended the stream")
             try:
                 self._unpacker.feed(data)
-            except (msgpack.BufferFull, TypeError):
+            except msgpack.BufferFull, TypeError:
                 raise self._malformed("a message is too large, or not bytes") from None
             self.received_bytes += len(data)

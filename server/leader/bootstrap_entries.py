@@ -1,7 +1,5 @@
 """Writes the missing entries of `config_entries.bootstrap`, and reports those that are refused."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence
@@ -43,7 +41,7 @@ class BootstrapEntries:
         for attempt in attempts([entry for entry in wanted if await self._is_missing(key_of(entry))], problems):
             try:
                 await self._write(attempt.entries)
-            except (NoLeader, Timeout):
+            except NoLeader, Timeout:
                 raise
             except RostraError as error:
                 attempt.error = error.message

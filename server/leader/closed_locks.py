@@ -1,7 +1,5 @@
 """The leader's duty of opening the locks whose closed time has passed, and of closing all locks after a recovery."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The leader's duty of removing clients that stay away, and of ending their tokens (`membership/departure.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

@@ -10,8 +10,6 @@ The larger duties are in `node_health.py` and `session_expiry.py`. This module i
 tombstones and drops the chunks of abandoned snapshot restores. A follower only reports its connected agents.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque
@@ -179,7 +177,7 @@ class LeaderDuties:
                         raise TaskExited("a round has timed out")
                     self._awaited_duties.discard(name)
                 failing_since = math.inf
-            except (NoLeader, Timeout):  # usually, leadership was lost meanwhile
+            except NoLeader, Timeout:  # usually, leadership was lost meanwhile
                 failing_since = min(failing_since, began)
                 if began - failing_since > STALLED_S:
                     raise

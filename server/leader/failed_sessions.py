@@ -1,7 +1,5 @@
 """The leader's duty of ending the sessions of a failed node, once it has been silent for its failure timeout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from itertools import islice

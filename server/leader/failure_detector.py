@@ -14,8 +14,6 @@ agents, and has `probing.py` send the probes. Periodically the caller passes all
 size, and then calls `plan` once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice

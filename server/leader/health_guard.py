@@ -6,8 +6,6 @@ become older than the window, the leader appends a command to the Raft log that 
 it first saw each loss, so a change of leader does not delay the expiry.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The leader's duty for the history of versions: begin it, and keep it within its age and size."""
 
-from __future__ import annotations
-
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.history.commands import BeginHistory, PruneHistory

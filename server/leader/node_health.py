@@ -5,8 +5,6 @@ Each follower reports to the leader when it last heard from each of its agents. 
 as failed even though it responds to probes, because its checks and proxies get no updates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -396,7 +394,7 @@ class NodeHealth:
         """
         try:
             yield
-        except (NoLeader, Timeout):
+        except NoLeader, Timeout:
             raise
         except RostraError as e:
             self._refused_until[member.name] = self._node.clock() + REFUSED_S  # each attempt is an entry of the log

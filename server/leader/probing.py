@@ -8,8 +8,6 @@ probes cannot be used to scan other ports. A prober returns either a signature b
 (`runtime/tls/liveness_proof.py`). So a prober cannot make a dead node look alive or a live node look dead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import ssl
@@ -168,7 +166,7 @@ async def is_port_open(member: MemberRow) -> bool:
     """
     try:
         connection = await connect(member.address, member.serf_port, PROBE_S)
-    except (OSError, ValueError, OverflowError):  # the last two mean an invalid address
+    except OSError, ValueError, OverflowError:  # the last two mean an invalid address
         return False
     connection.close()
     return True

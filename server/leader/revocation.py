@@ -6,8 +6,6 @@ does not decide that, because a compromised host controls its reports: it could 
 Each step is idempotent, and the rows that name the node are removed last. So a retry completes an interrupted run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

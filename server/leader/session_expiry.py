@@ -1,7 +1,5 @@
 """Expires sessions whose TTL has run out on the leader's clock, and replicates their renewals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import cast

@@ -4,8 +4,6 @@ The timeout is the node's `session_failure_timeout`, as stored in its member row
 and the agent lets lock holders wait longer only after the row is written (`agent/cluster/lease.py`).
 """
 
-from __future__ import annotations
-
 from rostra.server.state.discovery.catalog import SERF_HEALTH
 from rostra.server.state.engine.rows import MemberRow, SessionRow
 from rostra.server.state.key_value.lock import closes_slots, member_of

@@ -4,8 +4,6 @@ A commit waits for the leader's own disk, but not for the slowest follower's. So
 the leader is the one slow server, and the others are a majority without it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from statistics import median

@@ -1,7 +1,5 @@
 """The leader's duty of transferring leadership if its disk is slow. `slow_disk.py` decides when it is."""
 
-from __future__ import annotations
-
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
 from rostra.server.leader.slow_disk import WINDOW_S, RecentWrites, Slowness, slowness

@@ -4,8 +4,6 @@ Scripts poll `/v1/status/leader`, and then write without retrying. But a new lea
 and create the CAs and the first tokens, so the leader is reported only after that.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

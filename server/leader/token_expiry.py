@@ -4,8 +4,6 @@ A token is refused as soon as the clock says that it has expired, but deleted on
 works again after a wrong clock is corrected.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import islice
 

@@ -6,8 +6,6 @@ time. The rules and names follow Consul's, with one difference: a dead voter is 
 quorum, or if a new server needs the dead voter's name. So a server that merely restarts usually remains a voter.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
@@ -223,7 +221,7 @@ class Autopilot:
         while True:
             try:
                 await self.tick()
-            except (NoLeader, Timeout):
+            except NoLeader, Timeout:
                 pass  # leadership was lost, or a change is not committed yet
             await next_tick(TICK_S)
 
@@ -246,7 +244,7 @@ class Autopilot:
         for step in plan(servers, waiting, rows, self.config, time.monotonic(), invited):
             try:
                 await self._do(step)
-            except (NoLeader, Timeout):
+            except NoLeader, Timeout:
                 raise
             except RostraError as e:
                 self._refused.warn(f"cannot {step.what} a server", key=step.node_id, server=step.name, reason=e.message)

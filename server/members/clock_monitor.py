@@ -5,8 +5,6 @@ that the previous process trusted. An outvoted leader transfers leadership, beca
 tests new certificates against the host's clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

@@ -7,8 +7,6 @@ runs at the same time. A server that cannot be asked is no evidence, and never k
 The endpoint calls `screen` before enrolment and before Raft, so a refused clone changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl

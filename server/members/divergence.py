@@ -8,8 +8,6 @@ Before it stops, a server withholds its own checksums and asks the others again.
 outvoted by a quorum of which none has stopped, even if all checksums are wrong.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

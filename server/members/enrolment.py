@@ -11,8 +11,6 @@ Anyone who knows the `encrypt` key may enrol. So new names are rate limited (`En
 unused names is capped. The RPC endpoint, `methods/join.py` and `roster.py` call this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import math
@@ -376,7 +374,7 @@ def _source(address: str) -> str:
         ip = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
         return address
-    if ip.version == 6 and ip.ipv4_mapped is None:
+    if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is None:
         return str(ipaddress.ip_network((ip, 64), strict=False))
     return address
 

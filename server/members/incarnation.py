@@ -9,8 +9,6 @@ journal ends before the recorded position. The position is updated every few sec
 If the whole directory is an old copy, only the other servers can detect that (`raft/peer_history.py`).
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import uuid

@@ -10,8 +10,6 @@ Raft messages (`RaftLog.introduce`). The sender's vote is not counted, because o
 functions are pure; `roster.py` and `rediscovery.py` call them.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ A less strict server opens the cluster to all who reach it, so a difference make
 policy is also stored, and applies at this server's next start to each setting that its files lack.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial, reduce

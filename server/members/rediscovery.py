@@ -10,8 +10,6 @@ A request or response is trusted only if its sender's key is already accepted, o
 server (`introduction.py`). Addresses are only hints.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -152,7 +150,7 @@ class Rediscovery:
             if leader is not None:
                 async with asyncio.timeout(6.0):
                     await RAFT_MOVED.call(leader, {"host": self._host, "port": self._port})
-        except (NoLeader, Timeout, Conflict, TimeoutError):
+        except NoLeader, Timeout, Conflict, TimeoutError:
             pass  # another change is in progress, or the leader changed: retry soon
         except RostraError as e:
             self._limited.warn("the leader refused this server's new address", reason=e.message)

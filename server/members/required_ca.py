@@ -3,8 +3,6 @@
 A join token, a certificate from the cluster CA or a key that is already enrolled needs no such proof.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime

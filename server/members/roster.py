@@ -6,8 +6,6 @@ responses tell it only which server is the leader. `sync_rows` updates the state
 servers' node names, to match the configuration. The RPC dispatcher, RPC methods and `autopilot.py` call this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -413,7 +411,7 @@ class Roster:
                 await self._set_status(row.name, "left", row.key_hash)
             try:
                 await self._remove_from_configuration(raft, member)
-            except (BadRequest, Conflict):
+            except BadRequest, Conflict:
                 if row is not None:
                     await self._set_status(row.name, row.status, row.key_hash)
                 raise

@@ -4,8 +4,6 @@ The leader initializes the ACL system, creates the initial management token and 
 tokens here to authorize the requests that they serve locally.
 """
 
-from __future__ import annotations
-
 import secrets
 import uuid
 from functools import partial

@@ -1,7 +1,5 @@
 """The RPC handler that reads the audit log, and the task that signs newly archived segments of it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

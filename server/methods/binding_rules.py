@@ -4,8 +4,6 @@ A claim is *unknown* if the identity provider failed to deliver it. A rule is *u
 a claim. It is skipped only if that gives the token no permission which the rule would have taken away.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 

@@ -5,8 +5,6 @@ queries its own agents, and asks the other servers to query their agents. The se
 each agent which of its services the caller may read or write, so agents never see the token.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ queries its own agents, and asks the other servers to query their agents. Each s
 permissions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -1,11 +1,8 @@
 """Handlers that undo a write, and that preview an undo, a rollback or a purge. An undo begins with its own preview."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import asdict
 
@@ -41,8 +38,6 @@ from rostra.wire.methods.history import (
     UndoRequest,
 )
 from rostra.wire.values.shell import shell_words
-
-T = TypeVar("T")
 
 PREVIEWS_MAX = 4
 #: A preview starts again after each change of permissions, and after each large policy that had to be compiled.
@@ -105,7 +100,7 @@ class HistoryMethods:
 
         return await self._read(request["mode"], caller, describe)
 
-    async def _read(self, mode: str, caller: Caller | None, read: Callable[[Authorizer, Tables], T]) -> T:
+    async def _read[T](self, mode: str, caller: Caller | None, read: Callable[[Authorizer, Tables], T]) -> T:
         """Return `read(can, tables)`, which runs in slices. It runs again if the caller's permissions change."""
         node = self._node
         await node.barrier(mode)

@@ -4,8 +4,6 @@ It follows OpenID Connect Core 1.0 and Discovery 1.0. Everything here blocks, so
 threads. A `deadline` is a value of `time.monotonic()`; all requests of one login share it.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -3,8 +3,6 @@
 A node that presents a join token may call only `node.join`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

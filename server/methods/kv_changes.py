@@ -5,8 +5,6 @@ in key order and in pages, the current state of each key that has changed since 
 changes behind the position of a pass is therefore in the next one.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator
 from functools import partial
@@ -62,7 +60,7 @@ class Cursor(NamedTuple):
             fields = msgpack.unpackb(base64.urlsafe_b64decode(text[:_CURSOR_CHARS_MAX] + "=="))
             if [type(field) for field in fields] == [bytes, bytes, int, int, str, bytes, bool]:
                 return Cursor(*fields)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             pass
         raise BadRequest("Invalid cursor: give the Cursor of an earlier response, or none to start again")
 

@@ -5,8 +5,6 @@
 with a key that all servers have, so any server can handle the callback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib
@@ -17,7 +15,7 @@ import secrets
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from rostra.acl.auth_method import (
@@ -65,7 +63,6 @@ if TYPE_CHECKING:
     from cryptography.fernet import Fernet
 
 log = get("acl")
-T = TypeVar("T")
 
 BEARER_CHARS_MAX = 16_384
 META_MAX = 32
@@ -200,7 +197,7 @@ class Logins:
         try:
             state = _text(args, "state", 8192).encode()
             name, redirect, verifier, nonce, of_client, meta = json.loads(self._seal().decrypt(state, STATE_S))
-        except (InvalidToken, ValueError):
+        except InvalidToken, ValueError:
             raise Denied(f"Permission denied: the login is older than {STATE_S} s, or was not started here") from None
         method = self._method(args, "oidc")
         if method.name != name or not hmac.compare_digest(of_client, _digest(_text(args, "nonce", 1024))):
@@ -240,7 +237,7 @@ class Logins:
             )
         return found
 
-    async def _claims(self, method: MethodRow, ask: Callable[..., T], *args: object) -> T:
+    async def _claims[T](self, method: MethodRow, ask: Callable[..., T], *args: object) -> T:
         """Run the blocking identity provider call `ask(*args, deadline)` in a thread, and return its result.
 
         Raises Denied if the provider fails or rejects the login. One auth method may use only half of the threads, so

@@ -1,7 +1,5 @@
 """Handlers for membership: liveness reports, leaving, revocation, coordinates and join addresses."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 The `consul` map has the metrics that Consul dashboards use, under Consul's names. Only the leader reports `autopilot`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import sys

@@ -4,12 +4,10 @@ Agents report periodically. Nothing enters the Raft log, so a new leader has no 
 `refused_traffic.py` has the store for the problems of proxies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import cache
 from itertools import islice
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.host_deny import PART, REMEDY, HostDeny
@@ -20,8 +18,6 @@ from rostra.server.state.tables import Tables
 from rostra.wire.conventions import refusals, refused_traffic
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods.mesh import HOST_DENIES_LISTED_MAX
-
-Row = TypeVar("Row")
 
 KEPT_S = 3 * refusals.REPORT_EVERY_S
 ROWS_MAX = 4096
@@ -75,7 +71,7 @@ def checked_problems(rows: object) -> tuple[refused_traffic.Row, ...]:
     return _checked_texts(rows, rows_max=refused_traffic.OF_NODE_MAX, columns=4, chars_max=chars_max)
 
 
-class LatestReports(Generic[Row]):
+class LatestReports[Row]:
     """The rows of each node's latest report. A report expires after `kept_s` seconds. Times come from a monotonic
     clock.
     """

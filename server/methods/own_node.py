@@ -5,12 +5,9 @@ improve its health. The handlers write ordinary commands, so the health guard, s
 their writes like any other.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from rostra.server.methods.members import calling_node
 from rostra.server.node.home import check_home
@@ -40,8 +37,6 @@ PAGE_ROWS_MAX = 128
 #: A page ends with the row that exceeds this size.
 PAGE_BYTES = 128 << 10
 
-T = TypeVar("T")
-
 
 class OwnNodeMethods:
     def __init__(self, node: ServerNode) -> None:
@@ -61,7 +56,7 @@ class OwnNodeMethods:
     async def deregister(self, peer: Peer, args: ServiceId, caller: Caller | None) -> None:
         await self._write(peer, partial(_removal, text_in(args, "service_id", TEXT_CHARS_MAX)))
 
-    async def _read(self, peer: Peer, read: Callable[[Tables, str], T]) -> T:
+    async def _read[T](self, peer: Peer, read: Callable[[Tables, str], T]) -> T:
         """Call `read` with the current tables and the calling node's name in the catalog."""
 
         def of_caller(tables: Tables) -> T:

@@ -1,7 +1,5 @@
 """Handlers that show and change the Raft configuration, transfer leadership, and report autopilot health."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rostra.server.members.autopilot import Autopilot

@@ -3,8 +3,6 @@
 The private key never reaches a server: the CLI generates the key pair and sends only the public key.
 """
 
-from __future__ import annotations
-
 from rostra.runtime.observability.log import get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer

@@ -4,8 +4,6 @@ Agents report with their node key, because a proxy whose token is refused cannot
 the reports in memory. For a node without a report, as just after an election, the checks in the catalog are used.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections import Counter

@@ -3,12 +3,9 @@
 All requests are forwarded to the leader, which keeps the reports in memory.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.acl.host_deny import NAME_BYTES_MAX, parse_denies
@@ -47,8 +44,6 @@ from rostra.wire.methods.mesh import (
     TrafficFilter,
 )
 
-_Rows = TypeVar("_Rows")
-
 
 def _service_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
     return can.service_read(text_in(args, "service", 255))
@@ -72,11 +67,11 @@ class ReportMethods:
             handle(HOST_DENIES_LIST, self.list_denies, checked_by_handler),
         )
 
-    def _receiver(
+    def _receiver[Rows](
         self,
         method: Method[NodeReport, None],
-        checked: Callable[[object], _Rows],
-        take: Callable[[str, _Rows, float], None],
+        checked: Callable[[object], Rows],
+        take: Callable[[str, Rows, float], None],
     ) -> tuple[str, MethodHandler]:
         """Return the handler of a node's report. `checked` validates the rows, and the leader gives them to `take`."""
 

@@ -1,7 +1,5 @@
 """Restores a snapshot into the running cluster, after comparing it with the current ACLs, entries and intentions."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The state keeps no record of a deletion. So an object that only the snapshot has
 cannot have had it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

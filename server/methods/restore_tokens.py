@@ -4,8 +4,6 @@ The servers know which nodes hold a generated token (`state/access/token_holders
 that it no longer uses, so for those the servers only tell which services they may register.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Handlers for session renewal, lock diagnostics and read-only transactions."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from rostra.acl.authorizer import Authorizer

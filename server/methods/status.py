@@ -1,7 +1,5 @@
 """Handlers that report a server's status, list the servers, and configure the process log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

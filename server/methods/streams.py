@@ -1,7 +1,5 @@
 """Handlers with byte streams: following the process log and telemetry, and saving snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

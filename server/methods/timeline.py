@@ -1,7 +1,5 @@
 """Handlers for the timeline: reading it, agents' reports of held changes, and copying between servers."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

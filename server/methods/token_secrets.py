@@ -9,8 +9,6 @@ creates the key if it and all servers that it can reach are set to "sealed". It 
 only when every server is set to "hashed". So while the servers' settings differ, nothing changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Handlers for the web UI: service summaries, disk space and the expiry of node certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import ssl
@@ -168,7 +166,7 @@ class UiSummaries:
             if peer_key_hash(shown) != member.key_hash:
                 raise Conflict(f"a node other than {member.name} responds at its address")
             return 1000 * ssl.cert_time_to_seconds(str((shown.getpeercert() or {}).get("notAfter")))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise Conflict(f"{member.name} presents no valid certificate at port {member.serf_port}") from None
         finally:
             connection.abort("its certificate was seen")

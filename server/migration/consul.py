@@ -3,12 +3,10 @@
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 import asyncio
 from binascii import a2b_base64
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import orjson
 
@@ -18,8 +16,6 @@ from rostra.server.state.engine.rows import KVRow, SessionRow, session_row
 from rostra.server.state.key_value.session import LOCK_DELAY_MS_MAX
 from rostra.wire.errors import Conflict
 from rostra.wire.values.durations import MILLISECOND, parse_duration
-
-T = TypeVar("T")
 
 #: Every transaction that writes behind checks this key, so that an earlier leader's delayed request fails.
 MARKER = "rostra-migration/writer"
@@ -167,7 +163,7 @@ def _session_row(one: Json) -> SessionRow:
     )
 
 
-async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
+async def for_each[T](items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Run `work` for a few items at a time. Raise the first error only once no request is in flight."""
     rest = iter(items)
 

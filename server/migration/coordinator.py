@@ -3,8 +3,6 @@
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
@@ -385,5 +383,5 @@ async def delete_host_tokens(node: ServerNode, consul: Consul | None) -> None:
             paths = [f"acl/policy/{one['ID']}" for one in await consul.get("acl/policies") if one["Name"] in RULES]
             paths += [f"acl/token/{accessor}" for accessor in accessors]
             await for_each(paths, lambda path: consul.request("DELETE", path))
-    except (Unavailable, TimeoutError):
+    except Unavailable, TimeoutError:
         log.warn("cannot delete the hosts' tokens in Consul", hint="delete the policies rostra-migration-* there")

@@ -6,8 +6,6 @@ this host's agent, with a token that lasts for one leader's term. Jobs and resul
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

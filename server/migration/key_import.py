@@ -3,8 +3,6 @@
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices

@@ -3,8 +3,6 @@
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 import secrets
 
 from cryptography import x509

@@ -7,8 +7,6 @@ that is not copied yet from one that was made in Consul. Its value ends with the
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from binascii import b2a_base64

@@ -3,13 +3,11 @@
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from rostra.runtime.observability.log import get
 from rostra.server.node.server_node import ServerNode
-from rostra.server.state.engine.protocols import Command, Result_co
+from rostra.server.state.engine.protocols import Command
 from rostra.server.state.transfer.migration import ClaimMigration, MigrationRow, NoteMigration, current_migration
 from rostra.wire.errors import NoLeader
 from rostra.wire.methods.migration import DELETED
@@ -44,7 +42,7 @@ class Writer:
     def bypassed_names(self) -> list[str]:
         return [name.removeprefix(DELETED) for name in self.row.bypassed]
 
-    async def write(self, command: Command[Result_co]) -> Result_co:
+    async def write[Result](self, command: Command[Result]) -> Result:
         if self.is_leading:
             result = await self.node.own_write(command, hold_s=2)
             if self.is_leading:

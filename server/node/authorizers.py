@@ -5,8 +5,6 @@ the tokens that depend on it (`token_cache.py`), so a revocation applies to the 
 policies (`policies.py`) share one `PolicyAuthorizer`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import time

@@ -6,8 +6,6 @@ cannot tell, the barrier waits for the command as usual. The leader answers for 
 the command is committed, which includes every server that was down when the command began.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -8,8 +8,6 @@ cluster's current level, so any server can explain why a feature is not availabl
 A server with `max_feature_level` holds the whole cluster at that level, as a server of an older version does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Protocol
@@ -19,7 +17,7 @@ from rostra.mesh.entries import field_of_level_12
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
 from rostra.server.raft.log import RaftLog
-from rostra.server.state.engine.protocols import Command, Result_co
+from rostra.server.state.engine.protocols import Command
 from rostra.server.state.membership.cluster import RaiseLevel
 from rostra.server.state.mesh.config_entry import ChangeEntries
 from rostra.server.state.required_level import NEEDS
@@ -71,7 +69,7 @@ class Node(Protocol):
     @property
     def peer(self) -> Callable[[str], RpcClient | None]: ...
 
-    async def own_write(self, command: Command[Result_co], *, hold_s: float) -> Result_co: ...
+    async def own_write[Result](self, command: Command[Result], *, hold_s: float) -> Result: ...
 
 
 class ClusterLevel:

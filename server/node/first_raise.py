@@ -4,8 +4,6 @@ So only the code that applies Raft log entries meets a lower feature level. The 
 servers, because a server of a lower level cannot connect again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rostra.server.state.membership.cluster import Bootstrap, RaiseLevel

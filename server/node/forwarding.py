@@ -12,12 +12,10 @@ request differ in how they are retried:
 NoLeader means "not done", and Timeout means "outcome unknown".
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -30,7 +28,7 @@ from rostra.server.state.required_level import NEEDS
 from rostra.server.state.store import StoreLookups
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout, from_wire, overloaded
-from rostra.wire.methods import Method, Request, RequestOf
+from rostra.wire.methods import Method, RequestOf
 from rostra.wire.progress import postponed
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import Lost, RpcClient
@@ -49,7 +47,6 @@ _NO_LEADER = NoLeader().message, Reason.NONE
 Origin = tuple[str, int, int]
 #: Starts a task that the server owns. Raises RostraError if the server is stopping.
 Spawn = Callable[[Coroutine[object, object, object]], asyncio.Task[object]]
-T = TypeVar("T")
 
 
 class Node(Protocol):
@@ -153,7 +150,7 @@ class Forwarder:
 
     # -- RPC methods and read barriers ------------------------------------------------------------------------
 
-    async def call(
+    async def call[Request, T](
         self,
         method: Method[Request, T],
         args: RequestOf[Request],
@@ -212,7 +209,7 @@ class Forwarder:
 
         await self._forward(_BARRIER, deadline, locally, remotely, give_up)
 
-    async def _forward(
+    async def _forward[T](
         self,
         rule: _RetryRule,
         deadline: float,

@@ -1,7 +1,5 @@
 """Holds the writes that arrive while this primary hands over, so that they reach whichever site is the primary next."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rostra.server.node.forwarding import Origin

@@ -3,8 +3,6 @@
 Agents report their own clients, because only they know the route and the address.
 """
 
-from __future__ import annotations
-
 import time
 from typing import NamedTuple
 

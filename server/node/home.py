@@ -1,7 +1,5 @@
 """Decides which writes and which nodes' health belong to Consul during a live migration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.server.state.access.acl import SetToken

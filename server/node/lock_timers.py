@@ -1,7 +1,5 @@
 """One server's timers of closed locks. They run on its monotonic clock, and only the leader's have an effect."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

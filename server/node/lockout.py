@@ -5,8 +5,6 @@ depend on it. A command is accepted if some token has `acl:write` after it, and 
 its roles, policies or auth method. So it does not matter which of the pending commands succeed.
 """
 
-from __future__ import annotations
-
 from collections import ChainMap, Counter
 from collections.abc import Callable
 from functools import partial

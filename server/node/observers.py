@@ -1,7 +1,5 @@
 """Passes the effects of applied commands to the parts that observe them, so that each part fails alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

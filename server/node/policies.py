@@ -4,12 +4,9 @@ Parsing takes about a millisecond per KiB, so large policies are compiled in a t
 has one raises `Compiling`. Writes are then retried as on any NoLeader; other requests wait with `when_compiled`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
-from typing import TypeVar
 
 from rostra.acl.compiled_policy import CompiledPolicy
 from rostra.acl.rules import Grant, read_rules
@@ -27,8 +24,6 @@ INLINE_CHARS_MAX = 8 << 10
 #: Replaced and deleted policies are dropped whenever the cache has doubled, and has grown by this many characters.
 SWEEP_CHARS_MIN = 1 << 20
 
-T = TypeVar("T")
-
 
 class Compiling(NoLeader):
     """A token cannot be resolved until `done`."""
@@ -38,7 +33,7 @@ class Compiling(NoLeader):
         self.done = done
 
 
-async def when_compiled(attempt: Callable[[], T]) -> T:
+async def when_compiled[T](attempt: Callable[[], T]) -> T:
     """Return `attempt()`, and repeat the call after each compilation that it has to wait for."""
     while True:
         try:

@@ -4,8 +4,6 @@ Such a node still responds to probes, but its checks and proxies get no updates.
 which fails the node (`leader/node_health.py`), and a critical condition names the node while it keeps trying.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ log entries and times closed locks. `rpc/dispatch.py` brings requests in, `forwa
 `raft/` makes entries durable, and `state/` applies them. Everything runs on one event loop, so steps must be short.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -65,7 +63,7 @@ from rostra.server.state.engine.effects import (
 from rostra.server.state.engine.entry import FORMAT as ENTRY_FORMAT
 from rostra.server.state.engine.entry import UnknownEntry, pack_entry
 from rostra.server.state.engine.lookups import Lookups
-from rostra.server.state.engine.protocols import Command, Query, Result_co
+from rostra.server.state.engine.protocols import Command, Query
 from rostra.server.state.engine.snapshot import Dump, Loader, dump
 from rostra.server.state.engine.transaction import Leader
 from rostra.server.state.federation.independence import is_independent
@@ -456,7 +454,9 @@ class ServerNode:
         """
         return await AwaitedWrite(self, origin, kind, args, actor, source, caller, hold_s).start()
 
-    async def own_write(self, command: Command[Result_co], *, hold_s: float = HOLD_S, for_node: str = "") -> Result_co:
+    async def own_write[Result](
+        self, command: Command[Result], *, hold_s: float = HOLD_S, for_node: str = ""
+    ) -> Result:
         """Apply a command that this server itself issues, for example to enrol a node, and return its value. ACLs do
         not apply. The audit log names `for_node` as the author, if it is given.
         """
@@ -468,7 +468,7 @@ class ServerNode:
         actor = token_actor(accessor, for_node or self.name, subject) if accessor else for_node or "server"
         try:
             first = next(iter(self._outstanding))
-            result: Result_co = await self.write(
+            result: Result = await self.write(
                 (self._client_id, sequence, first), kind, args, actor=actor, source=self.name, hold_s=hold_s
             )
             return result

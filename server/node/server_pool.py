@@ -7,8 +7,6 @@ would leave it open. A peer's address may have changed, so this server first tri
 heard from, then an address that another server reported, and then the address in the Raft configuration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time
@@ -133,7 +131,7 @@ async def ping_agent(
     try:
         said = unpack(answer)["self"]
         return said if (said["name"], said["node_id"]) == (member.name, member.node_id) else None
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return None
 
 

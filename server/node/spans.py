@@ -4,8 +4,6 @@ The server process does not connect to a trace collector. It streams the timings
 nothing while that agent is not subscribed.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Measures how old a server's state is, so that agents and linked sites can leave a server that is not current."""
 
-from __future__ import annotations
-
 from rostra.server.node.server_node import ServerNode
 from rostra.wire.progress import LARGE_WRITE_GRACE_S
 

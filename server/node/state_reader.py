@@ -4,21 +4,16 @@ This is the only way from `Lookups` to `Tables`. A function that gets the tables
 or an iterator over one: the caller could use it during the next pause.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.server.state.engine import pacing
 from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.store import Store
 from rostra.server.state.tables import Tables
-
-T = TypeVar("T")
 
 
 class StateReader:
@@ -28,7 +23,7 @@ class StateReader:
         self._store = store
         self.waiters: list[asyncio.Future[None]] = []
 
-    async def read(self, function: Callable[[Tables], T], *, once: bool = False) -> T:
+    async def read[T](self, function: Callable[[Tables], T], *, once: bool = False) -> T:
         """Return `function(tables)`. If it needs data that a large command is changing, call it again afterwards.
 
         Pass `once` if the function has side effects. It then waits for any large command, and is never interrupted.
@@ -39,7 +34,7 @@ class StateReader:
         await self.until_fully_applied()
         return function(self._store.tables)
 
-    async def read_in_slices(self, function: Callable[[Tables], T]) -> T:
+    async def read_in_slices[T](self, function: Callable[[Tables], T]) -> T:
         """Return `function(tables)`, for a long function that pauses like a command (`state/engine/pacing.py`).
 
         Whole commands may be applied during its pauses.

@@ -1,7 +1,5 @@
 """Appends `BeginTerm` to a primary's Raft log, once per leadership: see `server/state/federation/terms.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from rostra.server.state.engine.lookups import Lookups

@@ -3,8 +3,6 @@
 KV writes are not timed here: they are the fast path, and the agent already times them.
 """
 
-from __future__ import annotations
-
 import time
 
 from rostra.runtime.observability.metrics import Histogram, durations

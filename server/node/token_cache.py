@@ -4,8 +4,6 @@ Whatever depends on a token's permissions, such as a watch or an agent's cached 
 after an ACL change, only the users of dropped entries need to look again. An evicted entry is logged like any other.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

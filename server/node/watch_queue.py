@@ -9,8 +9,6 @@ that resumes a watch sends fingerprints of the rows it already has (an `Offer`),
 the result only once. `watches.py` calls this module, on the event loop only.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager

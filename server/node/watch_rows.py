@@ -4,8 +4,6 @@ Commands run between the steps. The rows that they invalidate are read again unt
 consistent at one index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 

@@ -9,8 +9,6 @@ watch keeps only the latest value of each row that it has missed, and sends thos
 watch that ends after its initial result. Call this module on the event loop only.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import suppress

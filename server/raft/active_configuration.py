@@ -5,8 +5,6 @@ can store the list that applied at its index. pysyncobj alone would use the list
 are applied, which allows two disjoint majorities (hazard H21 in docs/internals/raft.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from rostra.server.raft.configuration import MEMBERS_MAX, MEMBERSHIP, Member, Members, decode_members

@@ -6,8 +6,6 @@ index. `peer_history.py` compares that message with what this server knows about
 leader also records which entries each follower has acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 

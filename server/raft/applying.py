@@ -5,8 +5,6 @@ may be only partly applied at the end of a slice. Snapshots are taken and instal
 here ends the process (hazards H8 and H16 in docs/internals/raft.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

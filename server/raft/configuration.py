@@ -5,8 +5,6 @@ A MEMBERSHIP entry holds the whole list, and takes effect as soon as it is in a 
 majority of the old list overlaps every majority of the new list.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -4,8 +4,6 @@
 force.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

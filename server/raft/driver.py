@@ -5,8 +5,6 @@ completes the consistent reads for which a majority has confirmed the leadership
 proposal, completed sync and connection change, and on a timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ even if a machine is suspended, because the clock in use keeps running. A restar
 heard from a leader, so it uses its start time instead.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterable

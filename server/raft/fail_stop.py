@@ -4,11 +4,9 @@ Such an exception may leave pysyncobj, the log on disk and the state machine par
 (hazard H8 in docs/internals/raft.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
-from typing import Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, Protocol
 
 from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.tracebacks import describe
@@ -46,11 +44,9 @@ class _HasRunState(Protocol):
     run_state: RunState
 
 
-Part = TypeVar("Part", bound=_HasRunState)
-P = ParamSpec("P")
-
-
-def or_stop(method: Callable[Concatenate[Part, P], None]) -> Callable[Concatenate[Part, P], None]:
+def or_stop[Part: _HasRunState, **P](
+    method: Callable[Concatenate[Part, P], None],
+) -> Callable[Concatenate[Part, P], None]:
     """Decorate a method so that an exception stops the process. BadMessage is re-raised, to close the peer's
     connection.
     """

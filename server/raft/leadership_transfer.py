@@ -5,8 +5,6 @@ entries during the transfer. After an offer, another leader may be elected at an
 until the transferee has declined.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 `elections.py` explains how long the lease lasts and why it is safe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -5,14 +5,12 @@ the process through the `fail_stop` callback. `RaftLog` builds the components th
 them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.metrics import counters_to_map
@@ -47,8 +45,6 @@ from rostra.wire.outcome import Outcome
 from rostra.wire.transport.connection import FrameConnection
 
 log = logging.get("raft")
-
-T = TypeVar("T")
 
 
 class RaftLog:
@@ -428,7 +424,7 @@ class RaftLog:
             self._events.announce_recovery(member.id)
         self._links.flush()
 
-    async def copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
+    async def copied[T](self, capture: Iterator[T | None]) -> Iterator[T | None]:
         """Advance the snapshot generator `capture` until it has copied the state tables.
 
         Return an iterator of the remaining snapshot chunks. No entries are applied during the copy.

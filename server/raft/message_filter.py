@@ -6,8 +6,6 @@ the log that is known to match the leader's. To each response it adds the term a
 answered. It does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

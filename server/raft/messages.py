@@ -6,8 +6,6 @@ In the process, a message is a dict in pysyncobj's shape. A newer release may ap
 kinds, which are dropped. Anything malformed raises BadMessage, which closes the connection.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.wire.transport.frames import pack, unpack

@@ -1,7 +1,5 @@
 """Dispatches messages, connection changes and membership changes to the parts of the Raft layer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

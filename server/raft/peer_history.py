@@ -9,8 +9,6 @@ Start IDs are stored on disk; acknowledgements are kept only in memory. A server
 forgotten.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from contextlib import closing

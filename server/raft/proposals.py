@@ -4,8 +4,6 @@ Only one Raft entry is uncommitted at a time. Proposals that arrive meanwhile ar
 commit). A proposal fails with NoLeader if it will never be applied, and with Timeout if its outcome is unknown.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ leader counts itself toward the majority as soon as it appends an entry, before 
 elections, commit, apply and heartbeats in that order. The library's clock is CLOCK_MONOTONIC_RAW.
 """
 
-from __future__ import annotations
-
 import _socket
 import functools
 import hashlib

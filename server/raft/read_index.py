@@ -6,8 +6,6 @@ The result is a log index that covers all writes acknowledged before the read, a
 applied that index.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -7,8 +7,6 @@ messages from responses to new ones. A follower's acknowledgement is held back u
 leader too, because pysyncobj always counts the leader toward the majority and would commit too early.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable

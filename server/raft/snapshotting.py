@@ -8,13 +8,11 @@ steps, and then replaces its log, indexes, members and state at once. pysyncobj'
 used (hazards H3, H9 and H22 in docs/internals/raft.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec import Struct
 
@@ -43,7 +41,6 @@ log = logging.get("raft")
 #: Less applied log than this is replayed so quickly that a restart needs no snapshot.
 RESTART_REPLAY_BYTES = 1 << 20
 
-T = TypeVar("T")
 
 #: Limit on snapshot data that waits to be written.
 BACKLOG_BYTES_MAX = 8 << 20
@@ -297,7 +294,7 @@ class Snapshots:
             await asyncio.sleep(0.001)
         self._is_taking = True
 
-    async def copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
+    async def copied[T](self, capture: Iterator[T | None]) -> Iterator[T | None]:
         """Advance `capture` until it has copied the state tables, and return an iterator of the remaining chunks.
 
         This is for state copies other than Raft snapshots. It first waits until no entry is partly applied and no
@@ -310,7 +307,7 @@ class Snapshots:
             self.holds_apply = self._is_taking = False
             self._schedule()
 
-    async def _copied(self, capture: Iterator[T | None]) -> Iterator[T | None]:
+    async def _copied[T](self, capture: Iterator[T | None]) -> Iterator[T | None]:
         """Advance `capture` until it has copied the state tables, and return an iterator of the remaining chunks.
 
         No entries are applied during the copy.
@@ -695,7 +692,7 @@ class Snapshots:
 
     # -- work beside the loop
 
-    async def _in_lane(self, work: Callable[[], T]) -> T:
+    async def _in_lane[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the snapshot worker thread, and return its result or raise its exception."""
         assert self._disk is not None
         future: asyncio.Future[T] = self._loop.create_future()
@@ -724,7 +721,7 @@ class Snapshots:
             self._failed(error if isinstance(error, Exception) else Conflict(repr(error)))
 
 
-def _settle(future: asyncio.Future[T], result: Any, error: Exception | None) -> None:
+def _settle[T](future: asyncio.Future[T], result: Any, error: Exception | None) -> None:
     if future.done():
         return
     if error is not None:

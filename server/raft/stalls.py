@@ -5,8 +5,6 @@ leader with a stalled disk cannot commit, because entries must be durable on the
 and let another server lead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

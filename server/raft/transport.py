@@ -7,8 +7,6 @@ Responses and votes are sent only after the journal is durable, so that a crash 
 pre-vote requests are sent at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

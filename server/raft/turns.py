@@ -1,7 +1,5 @@
 """Schedules iterations (*turns*) of the Raft main loop in `driver.py`, merging repeated requests into one iteration."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 All times start together on one clock, so a pause of the leader's process lengthens them alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ it changes. It writes through the server's own `Journal` class, so the result is
 what to write.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

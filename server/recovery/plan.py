@@ -11,8 +11,6 @@ the member list to write. This module does no I/O. The reasoning:
   servers are a majority themselves.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -218,7 +216,7 @@ def contents_of(entries: Iterable[Entry]) -> Contents:
             found.commands += 1
             try:
                 entry = decode_entry(proposal)
-            except (UnknownEntry, TypeError):
+            except UnknownEntry, TypeError:
                 found.unreadable += 1
                 continue
             found.kinds[str(entry.kind)] += 1

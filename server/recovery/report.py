@@ -3,8 +3,6 @@
 For lost KV writes it shows the keys but never the values. Control characters are escaped.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ if both its name and its key match, and connections with the previous key are cl
 registry; node health and enrolment query it.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping

@@ -3,8 +3,6 @@
 They enforce size limits and raise BadRequest.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import re

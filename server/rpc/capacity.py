@@ -5,8 +5,6 @@ seconds, and `bounds_of` expresses it as a fraction of each limit. When a fracti
 warning says what would happen at the limit and how to avoid that.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import time

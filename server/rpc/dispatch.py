@@ -4,8 +4,6 @@ Each request begins with a verb, such as "write" or "watch". `endpoint.py` authe
 `Dispatcher.handle_*` method that serves the verbs allowed for that kind of peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Awaitable, Callable, Sequence

@@ -17,8 +17,6 @@ Any other connection is closed with a rate-limited log line. Nothing that a peer
 its memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

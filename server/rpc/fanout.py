@@ -6,8 +6,6 @@ with the query's number. An agent that does not respond in time, or whose respon
 result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets
@@ -19,7 +17,7 @@ from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.server.rpc.arguments import Peer
 from rostra.wire.caller import Caller
 from rostra.wire.errors import RostraError
-from rostra.wire.methods import Method, NoArguments, Reply, Request, RequestOf
+from rostra.wire.methods import Method, NoArguments, RequestOf
 from rostra.wire.rpc import RpcClient, ServedBytes
 from rostra.wire.transport.frames import pack
 from rostra.wire.transport.scheduler import get_scheduler
@@ -30,7 +28,7 @@ HOSTS_S = 20.0
 SERVER_S = 25.0
 
 
-async def call_servers(
+async def call_servers[Request, Reply](
     servers: Iterable[tuple[str, RpcClient]],
     method: Method[Request, Reply],
     args: RequestOf[Request],

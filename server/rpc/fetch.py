@@ -1,7 +1,5 @@
 """Answers the reads of a "fetch" request. `reads/fetch.py` describes the messages; `dispatch.py` runs the barrier."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Queues the large one-time reads of agents (`concurrency/read_queue.py`), before any of their rows are held."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from functools import partial

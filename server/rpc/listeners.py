@@ -1,7 +1,5 @@
 """A server's listening sockets: its RPC port and its local Unix socket."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -3,8 +3,6 @@
 A handler returns the reply or raises RostraError. LookupError, TypeError and ValueError mean malformed arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
@@ -14,7 +12,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.state.engine.lookups import Lookups
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest
-from rostra.wire.methods import Method, ReadMethod, Reply, Request, StreamMethod
+from rostra.wire.methods import Method, ReadMethod, StreamMethod
 from rostra.wire.own_server import OwnServer
 from rostra.wire.rpc import ServedBytes
 
@@ -33,7 +31,7 @@ class MethodHandler(Struct, frozen=True):
     is_read: bool = False
 
 
-def handle(
+def handle[Request, Reply](
     method: Method[Request, Reply], run: Callable[[Peer, Request, Caller | None], Awaitable[Reply]], may: Authorize
 ) -> tuple[str, MethodHandler]:
     """Pair an RPC method with its handler `run` and its authorization check `may`, as an entry for `method_table`.
@@ -43,7 +41,7 @@ def handle(
     return method, MethodHandler(run, may, own_server=method.own_server, is_read=isinstance(method, ReadMethod))
 
 
-def handle_stream(
+def handle_stream[Request, Reply](
     method: StreamMethod[Request, Reply],
     run: Callable[[Peer, Request, Caller | None, ServedBytes], Awaitable[Reply]],
     may: Authorize,

@@ -1,7 +1,5 @@
 """Sends the outcome of a request back to the server or the agent that made it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from rostra.runtime.observability import conditions

@@ -6,8 +6,6 @@ have failed. So if a watch has instances on nodes that failed after its index, a
 it only when those nodes are alive again, or have had time to reconnect. No other watch waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from functools import partial

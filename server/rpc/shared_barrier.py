@@ -8,8 +8,6 @@ The memory is an anonymous file (memfd), whose descriptor the agent fetches from
 data directory could block this loop on a slow disk, and end the process with SIGBUS on a full one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

@@ -4,8 +4,6 @@ Only servers may propose a `ServerCommand`, which concerns the cluster itself. `
 which agents may send.
 """
 
-from __future__ import annotations
-
 from rostra.server.state.tables import Tables
 from rostra.wire.codec import Vocabulary
 

@@ -8,8 +8,6 @@ Whatever `Lookups` offers never raises. All other reads go through `Store.try_re
 catch the exception.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NoReturn

@@ -3,8 +3,6 @@
 This module is separate from `commands.py`, so that an agent can import it without building that module's decoders.
 """
 
-from __future__ import annotations
-
 from rostra.server.state.key_value.txn import LOOKS
 from rostra.server.state.tables import Tables
 from rostra.wire.feature_level import Needs

@@ -6,14 +6,12 @@ query on the current state. Nothing here uses a clock, randomness or I/O; `serve
 store.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
 from itertools import takewhile
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from zlib import crc32
 
 import msgpack
@@ -69,7 +67,6 @@ _RING_INVALIDATIONS = 16384
 #: Errors that may hit one server alone. If it continued, its state would differ from that of the others.
 _LOCAL_ERRORS = (MemoryError, RecursionError, OSError)
 
-R = TypeVar("R")
 
 _pack = msgpack.Packer(use_bin_type=True).pack
 
@@ -88,7 +85,7 @@ class StoreLookups(Protocol):
     @property
     def tables(self) -> Lookups: ...
 
-    def try_read(self, function: Callable[[Tables], R]) -> R | None: ...
+    def try_read[R](self, function: Callable[[Tables], R]) -> R | None: ...
 
     def invalidated_since(self, index: int) -> frozenset[int] | None: ...
 
@@ -242,7 +239,7 @@ class Store:
             command = None
             try:
                 decode = self._decoders[kind]
-            except (KeyError, TypeError):
+            except KeyError, TypeError:
                 raise UnknownEntry(
                     f"a log entry is a {kind!r} command, unknown to this version: a newer version wrote it"
                 ) from None
@@ -438,7 +435,7 @@ class Store:
 
     # -- reading --------------------------------------------------------------------------------------------------
 
-    def try_read(self, function: Callable[[Tables], R]) -> R | None:
+    def try_read[R](self, function: Callable[[Tables], R]) -> R | None:
         """Return `function(tables)`, or None if it needs data that a large command is changing."""
         try:
             return function(self.tables)
@@ -448,7 +445,7 @@ class Store:
     def view(self) -> View:
         return View(self.tables)
 
-    def evaluate(self, query: Query[R], can: Authorizer = EVERYTHING) -> Evaluation[R]:
+    def evaluate[R](self, query: Query[R], can: Authorizer = EVERYTHING) -> Evaluation[R]:
         """Start evaluating `query`, and omit the rows that the authorizer `can` may not see.
 
         The result's watch keys and index are determined immediately. Its rows are read later, in steps.

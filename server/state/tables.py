@@ -3,8 +3,6 @@
 The contents of snapshots and the lists of commands and queries are all derived from its base classes.
 """
 
-from __future__ import annotations
-
 from rostra.server.state.access.acl import AclResource
 from rostra.server.state.access.auth_method import AuthMethodResource
 from rostra.server.state.discovery.catalog import CatalogResource

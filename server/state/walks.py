@@ -1,7 +1,5 @@
 """Iterates over tables that may be large. The state may change between two rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -7,8 +7,6 @@ All methods block, and only one may run at a time. Rows go in and out as one JSO
 that stepped through rows would compete with the event loop for the interpreter lock at each of them.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import uuid

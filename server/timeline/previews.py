@@ -3,8 +3,6 @@
 These functions pause like a command (`state/engine/pacing.py`), but other commands may be applied during a pause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from os.path import commonprefix

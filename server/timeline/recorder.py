@@ -4,8 +4,6 @@ Copying brings what this server cannot derive from its Raft log: the time before
 skipped or a crash lost, and the reports that agents sent to another server. A failing archive never stops the server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json
@@ -13,7 +11,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypeVar
 
 from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.concurrency.slices import next_slice
@@ -24,8 +21,6 @@ from rostra.server.timeline.archive import BATCH_ROWS, Archive, is_host_error, r
 from rostra.wire.errors import Internal, RostraError
 from rostra.wire.methods.timeline import TIMELINE_COPY
 from rostra.wire.rpc import RpcClient
-
-T = TypeVar("T")
 
 WRITE_EVERY_S = 1.0
 COPY_EVERY_S = 10.0
@@ -56,7 +51,7 @@ class Recorder:
         self._thread = ThreadPoolExecutor(1, "timeline")
         self._verify_at = 0.0
 
-    async def use(self, work: Callable[[Archive], T]) -> T:
+    async def use[T](self, work: Callable[[Archive], T]) -> T:
         """Run `work` in the archive's thread, after all earlier work. Raises Internal."""
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, self._run, work)
@@ -69,7 +64,7 @@ class Recorder:
             conditions.report_defect(_ENTRIES_PART, error, path=str(self._archive.path))
             raise Internal(f"{failure}: see its process log") from None
 
-    def _run(self, work: Callable[[Archive], T]) -> T:
+    def _run[T](self, work: Callable[[Archive], T]) -> T:
         try:
             return work(self._archive)
         except Exception as error:
@@ -127,7 +122,7 @@ class Recorder:
                     rows.append(json.dumps(row_of(filed)))
             try:
                 await self._add_encoded(f"[{','.join(rows)}]")
-            except (_DiskFailure, asyncio.CancelledError):
+            except _DiskFailure, asyncio.CancelledError:
                 queue.extendleft(reversed(batch))
                 raise
 

@@ -1,7 +1,5 @@
 """Finds the timeline entries that match a query. A caller sees only those whose object it could read now."""
 
-from __future__ import annotations
-
 from operator import itemgetter, methodcaller
 
 from rostra.acl.authorizer import Authorizer

@@ -1,7 +1,5 @@
 """Derives timeline entries from the versions in the state: each stored version ended with one change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from os.path import commonprefix

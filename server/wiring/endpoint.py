@@ -1,7 +1,5 @@
 """Builds the RPC endpoint of a server, with the handlers of all RPC methods."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A server's resources on its host: the locked data directory, its identity and its RPC port."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket
@@ -97,5 +95,5 @@ def remove_stale(where: Path) -> None:
             if (directory / "server").exists():
                 DataDirectory.lock(directory / "server").release()  # raises if its server is still running
             shutil.rmtree(directory, ignore_errors=True)
-        except (OSError, RostraError):
+        except OSError, RostraError:
             continue

@@ -1,10 +1,8 @@
 """The background tasks of a server, and the ways in which it exits. `server/run.py` explains the exit statuses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from rostra.runtime.concurrency.tasks import (
     EXIT_FAIL_STOP,
@@ -15,8 +13,6 @@ from rostra.wire.errors import NoLeader
 
 log = logging.get("server")
 
-
-_T = TypeVar("_T")
 
 EXIT_CANNOT = 1
 EXIT_DAMAGED = 78
@@ -29,7 +25,7 @@ class Lifetime:
         self.exit = exit
         self.tasks = Tasks("server")
 
-    def spawn(self, coro: Coroutine[object, object, _T]) -> asyncio.Task[_T]:
+    def spawn[T](self, coro: Coroutine[object, object, T]) -> asyncio.Task[T]:
         if self.tasks.stopped:
             coro.close()
             raise NoLeader("No cluster leader: this server is stopping")

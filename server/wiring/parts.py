@@ -1,7 +1,5 @@
 """Builds the node of a server and the parts around it, in dependency order. Nothing is started here."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

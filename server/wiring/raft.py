@@ -1,7 +1,5 @@
 """Opens and stops the Raft log of a server, and connects its callbacks to the other parts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

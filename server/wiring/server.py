@@ -3,8 +3,6 @@
 data directory, identity, listeners  →  bootstrap or admission  →  Raft log and state  →  background tasks
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

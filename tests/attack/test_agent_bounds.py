@@ -1,7 +1,5 @@
 """The agent refuses at once, over HTTP and in files, whatever exceeds the servers' limits on size, depth or count."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Envoy's admin API and a telemetry collector send their responses to the agent in tiny pieces."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ Destinations do not differ by case, sources do; two intentions whose names diffe
 written down below, and asked of a real Consul as well where there is one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
@@ -101,7 +99,7 @@ class Ours:
                 plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 with caller.wrap_socket(plain) as connection:
                     return connection.recv(1) == b"!"
-        except (ConnectionError, ssl.SSLError):
+        except ConnectionError, ssl.SSLError:
             return False
 
     def _caller(self, service: str) -> ssl.SSLContext:

@@ -1,7 +1,5 @@
 """HTTP check targets that send endless responses in tiny pieces. The agent stays responsive, and its memory limited."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

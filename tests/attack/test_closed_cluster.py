@@ -2,8 +2,6 @@
 nothing.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

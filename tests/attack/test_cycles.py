@@ -3,8 +3,6 @@
 A collection is one pause: it took 120 ms for what 4,000 malformed requests had left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

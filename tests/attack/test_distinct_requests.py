@@ -3,8 +3,6 @@
 The long test sends a million of each. Set `DISTINCT_REQUESTS` for another number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

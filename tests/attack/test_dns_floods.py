@@ -4,8 +4,6 @@ What the flooding client gets is its own affair; the short form sends some kinds
 form sends all kinds for 30 s, several at once.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

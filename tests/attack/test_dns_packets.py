@@ -1,7 +1,5 @@
 """Hostile DNS packets: mutated queries, names that nobody has, and answers that no recursor gave."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

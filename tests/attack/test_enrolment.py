@@ -1,7 +1,5 @@
 """Anybody who knows `encrypt` may enrol, but cannot take over a live node's name or grow a list without limit."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time
@@ -248,7 +246,7 @@ async def test_thousand_enrolments_from_one_address_keep_only_the_burst(tmp_path
         for n in range(1000):
             try:
                 (await enter(server, identity_of(cluster, f"x{n}", f"x{n}")))._connection.abort("gone")
-            except (Conflict, Denied, NoLeader):
+            except Conflict, Denied, NoLeader:
                 refused += 1
         allowed = BURST + time.monotonic() - began + 1
         assert 1000 - refused <= allowed

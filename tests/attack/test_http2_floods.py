@@ -1,7 +1,5 @@
 """Check targets and xDS clients that send HTTP/2 frames which are cheap to send and expensive to parse."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

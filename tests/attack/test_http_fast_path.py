@@ -3,8 +3,6 @@
 The HTTP server is real, and shares its event loop with the clients, so that each piece arrives separately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 A real agent. The short form sends each kind for half a second, and the long form for 30 s, several at once.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A real HTTP server on a port of its own. However a request is framed and cut: it
 request behind it gets its own answer or none, and how it is cut changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -3,15 +3,12 @@
 w3 is stopped, w1 and w2 acknowledge 200 writes, both die; w2 starts on what is left, with w3, and w1 comes last.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -20,7 +17,6 @@ from tests.support.lost_data import FORMER_LIFE, SAME_LIFE, Outcome, Servers, em
 
 pytestmark = pytest.mark.slow
 
-T = TypeVar("T")
 
 #: Relative to the data directory. Sockets and locks are recreated at each start; `servers.json` is a client's.
 PARTS = (
@@ -105,7 +101,7 @@ FEW = [
 ]
 
 
-def run(story: Awaitable[T]) -> T:
+def run[T](story: Awaitable[T]) -> T:
     async def steadily() -> T:
         with steady():
             return await story

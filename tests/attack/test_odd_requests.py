@@ -1,7 +1,5 @@
 """Requests of every kind, most of them wrong, to every route. `make fuzz-api` sends a million."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

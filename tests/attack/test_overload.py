@@ -1,7 +1,5 @@
 """Overload slows requests down or refuses them with 429. It never causes an election."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import time

@@ -3,8 +3,6 @@
 Meanwhile the server keeps its leadership and serves everybody else.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """In any environment, a process either starts or exits with one line that gives the reason."""
 
-from __future__ import annotations
-
 import base64
 import os
 import resource

@@ -4,8 +4,6 @@ The server process or a proxy is killed while nothing can be started (no file de
 away), longer than one attempt takes; then it can be started again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """One round of churn: it creates objects of every kind under new names, uses them, and removes them."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import time

@@ -1,7 +1,5 @@
 """The cluster of the churn test: a server and a client agent with ACLs, and a count of all that they hold."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

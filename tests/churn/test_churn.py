@@ -1,7 +1,5 @@
 """Objects that come and go under new names leave nothing behind. See docs/contributing/test-suites.md."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Reading or writing one intention or ACL object does the same work however many others are stored."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Reads below /v1/acl/: consistency headers, blocking, and the parameters and fields of current Consul."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Large policies, and the work that an ACL change causes for tokens that it does not concern."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """The timeline, the versions and the audit log say who made a change, also after a logout, and what it was."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`config_entries.bootstrap` keeps its denies if an entry is refused, and `rostra validate` predicts the result."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Once the write that revokes a permission is acknowledged, no agent answers a cached read with the old rows."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Callers without rights: no verb of a server gives them a byte of data or takes a change from them."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

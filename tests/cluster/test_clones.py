@@ -1,7 +1,5 @@
 """Two agents with one key: the servers admit only one at a time, but never keep out a restart or a move."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

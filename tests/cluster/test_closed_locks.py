@@ -1,7 +1,5 @@
 """Closed locks and leases in a cluster: changes of the leader, recoveries and failures of followers."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

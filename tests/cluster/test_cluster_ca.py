@@ -1,7 +1,5 @@
 """The cluster CA is exchanged while the cluster works, and who has only the former one is out."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """No sequence of commands stops a server, wherever they pause, and pauses change neither the state nor the effects."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import asynccontextmanager

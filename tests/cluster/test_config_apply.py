@@ -1,7 +1,5 @@
 """Test which entries and denies `rostra config apply` removes, against a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Orders about connections on their way through the servers: whom they reach, and with which rights."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

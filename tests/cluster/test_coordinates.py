@@ -1,7 +1,5 @@
 """Nodes measure their ways to the servers, and the leader logs where they lie."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

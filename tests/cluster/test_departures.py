@@ -1,7 +1,5 @@
 """Absent clients are removed, and generated tokens end and return with their nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The leader's duties when something goes wrong in the middle of them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

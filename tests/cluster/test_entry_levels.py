@@ -1,7 +1,5 @@
 """A new field of a configuration entry is refused while this cluster, or a secondary datacenter, could not store it."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.federation.link import SetLink

@@ -1,7 +1,5 @@
 """The sessions of a node that has failed."""
 
-from __future__ import annotations
-
 import math
 import uuid
 from pathlib import Path

@@ -3,8 +3,6 @@
 With offline state, they also store the same services and tokens, and so give the same responses in an outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

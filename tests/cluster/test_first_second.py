@@ -1,7 +1,5 @@
 """Once a server names a leader, a new cluster takes every write."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Its speed targets are not checked: exit status 1 passes. Its timeouts could stil
 tests are `long`.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Flow queries to hosts with wrong clocks or invalid responses."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import zlib

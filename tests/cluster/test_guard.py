@@ -1,7 +1,5 @@
 """The guard of a whole cluster: a hold outlives its leader, and the next one ends it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """History and rollback through the HTTP API and the CLI, with real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """`?dc=` through the HTTP API of an agent of dc1, which is linked to dc2. All servers run in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Streams of imports between real servers in one process."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from pathlib import Path

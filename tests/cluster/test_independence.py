@@ -1,7 +1,5 @@
 """`primary_datacenter` makes only a new, empty cluster a secondary."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.federation.link import REQUESTS

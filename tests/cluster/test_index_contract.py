@@ -1,7 +1,5 @@
 """Indexes and ages stay true when permissions change, and when another datacenter's server is outdated."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Change-only watches, through the HTTP API of real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Nodes whose certificates expired longer ago than their peers accept."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

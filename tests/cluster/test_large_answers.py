@@ -1,7 +1,5 @@
 """Answers and changes of any size reach the agent without costing it its session."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

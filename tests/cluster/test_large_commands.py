@@ -1,7 +1,5 @@
 """Servers keep serving while a command is paused. The tests decide when each server may finish it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from itertools import product

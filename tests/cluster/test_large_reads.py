@@ -1,7 +1,5 @@
 """A client with many large reads waits for itself, at its agent and at the server, and is named."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Only a deliberate act ends the block of a token, and the deletion of an auth method leaves none of its tokens."""
 
-from __future__ import annotations
-
 import time
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Limits on what another site can do over a link. A mock site on loopback has valid credentials and misbehaves."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A link leaves a server of the other site whose disk hangs."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Removing a link also removes the links that it introduced, and no others."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

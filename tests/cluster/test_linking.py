@@ -1,7 +1,5 @@
 """Making and removing links: link tokens, the shared secret, and introductions."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The connections of links: they come up, survive failures and rotations, and report their state."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The servers' side of links through mesh gateways. A small relay stands in for the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Failure detection with real servers and probing agents. The rules themselves have unit tests without a clock."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import uuid

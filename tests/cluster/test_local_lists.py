@@ -1,7 +1,5 @@
 """When an agent asks its server about a token, for the routes that it serves itself."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

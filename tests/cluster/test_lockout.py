@@ -1,7 +1,5 @@
 """Lockout protection covers concurrent writes, and the configured management token."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 

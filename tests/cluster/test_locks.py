@@ -1,7 +1,5 @@
 """Locks and transactions of a whole cluster: what the leader's clocks decide, asked through another server."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The lifetime of a login's token, by the type and the `MaxTokenTTL` of its auth method."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from urllib.parse import parse_qsl, urlsplit
 

@@ -4,8 +4,6 @@ A shared loop would count the clients too. A step must only be far from what it 
 service and these watchers.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Operators and autopilot admit, promote, remove, replace and move servers."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A migration that cannot run must not stop the servers: they all have the same row, and would all stop."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

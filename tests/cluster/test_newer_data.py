@@ -1,7 +1,5 @@
 """No restore, promotion or change of primary replaces a site's newer data without the operator's consent."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Nodes below the oldest supported feature level are refused in both directions, and the leader fails them."""
 
-from __future__ import annotations
-
 import math
 from contextlib import asynccontextmanager
 

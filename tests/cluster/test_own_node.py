@@ -1,7 +1,5 @@
 """The limits of what a node may do to the catalog with its key alone."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import Mock

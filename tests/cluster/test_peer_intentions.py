@@ -1,7 +1,5 @@
 """Intentions with a `Peer` through the HTTP API, at a primary and at its secondary."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

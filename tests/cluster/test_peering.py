@@ -1,7 +1,5 @@
 """Making and deleting peerings, and what a peer cannot do."""
 
-from __future__ import annotations
-
 import base64
 import json
 import uuid

@@ -1,7 +1,5 @@
 """Local overrides, promotion and conflicts between primaries, with real servers and links in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import uuid

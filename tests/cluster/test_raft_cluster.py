@@ -1,7 +1,5 @@
 """Three servers on real sockets agree, survive the loss of one, and keep what they acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -201,7 +199,7 @@ class RaftCluster:
                         try:
                             await propose(server.raft, entry)
                             return
-                        except (NoLeader, Timeout):
+                        except NoLeader, Timeout:
                             pass
                 await asyncio.sleep(0.002)
 
@@ -390,7 +388,7 @@ async def test_writes_during_restarts_are_applied_once_and_in_order(cluster: Raf
                     try:
                         await propose(server.raft, entry)
                         acknowledged.append(entry)
-                    except (NoLeader, Timeout):
+                    except NoLeader, Timeout:
                         pass
                     break
             await asyncio.sleep(0.001)

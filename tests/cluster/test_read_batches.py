@@ -1,7 +1,5 @@
 """Cache misses in batches, and results that tokens share, between a real server and an agent's cache."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

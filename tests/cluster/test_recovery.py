@@ -1,7 +1,5 @@
 """Most servers are lost for ever: real servers, real directories, and the command line on what is left."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Routes that the agent grants to `acl.tokens.agent_recovery`, although the servers do not know that token."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A caller without rights asks for everything, by HTTP, DNS and the CLI: not one byte of what is stored reaches it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """DNS for another datacenter across a real link."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads across a real link when something else goes wrong: a failing disk, a slow subscriber, or a refused token."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Reads and watches across a link, with real servers and the agent's caches in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import uuid

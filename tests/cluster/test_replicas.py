@@ -1,7 +1,5 @@
 """An agent moves to a replica, which then serves its reads and watches; a knock tells of bounds."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Following a primary datacenter, with real servers and links in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

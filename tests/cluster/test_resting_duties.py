@@ -1,7 +1,5 @@
 """When a duty of the leader rests, and what ends its rest."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

@@ -1,7 +1,5 @@
 """`rostra snapshot restore` undoes no revocation without -force, and asks for nothing otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -1,7 +1,5 @@
 """An agent's results survive a lagging server, and the end of a partition."""
 
-from __future__ import annotations
-
 import shutil
 import uuid
 from pathlib import Path

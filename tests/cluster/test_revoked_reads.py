@@ -1,7 +1,5 @@
 """No read returns data that was written after its token lost the permission."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """The declared RPC methods are those that a server registers, and keep their released wire names."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from pathlib import Path

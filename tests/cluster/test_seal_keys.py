@@ -1,7 +1,5 @@
 """The mesh CA on real servers: what their disks show of its keys, and who can open them."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

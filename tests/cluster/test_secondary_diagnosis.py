@@ -1,7 +1,5 @@
 """The diagnostics for a secondary that does not replicate: `link status`, `doctor` and the warnings of writes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

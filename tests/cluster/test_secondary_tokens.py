@@ -1,7 +1,5 @@
 """The tokens of agents and services at a secondary, and its links to other secondaries."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from pathlib import Path

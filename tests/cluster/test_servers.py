@@ -1,7 +1,5 @@
 """Three servers, real pysyncobj, real sockets and disks: what they promise to agents."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from functools import partial

@@ -1,7 +1,5 @@
 """An agent's session: what keeps it, what ends it, and where it goes next."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

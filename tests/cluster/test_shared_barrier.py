@@ -4,8 +4,6 @@ An agent is another process, so it may read the memory in the middle of a step o
 hooks in such steps. A record expires within 0.1 s, so they stop the lease clock while they examine one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import time

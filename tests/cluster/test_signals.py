@@ -3,8 +3,6 @@
 The requests are those of Spring Cloud Consul and Fabio. The blocking queries wait longer than the tests do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

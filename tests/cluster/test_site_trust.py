@@ -1,7 +1,5 @@
 """The exchange of trust bundles, and a root rotation that waits for a linked site, with real servers in one process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A leader whose disk is slow."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A read's deadline counts from its last progress, and a read that times out is not reported as a possible write."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A server that catches up from a snapshot reacts to the commands that the snapshot has replaced."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

@@ -1,7 +1,5 @@
 """`rostra snapshot restore -prefix|-entry|-policy` against a real server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

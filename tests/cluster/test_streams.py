@@ -1,7 +1,5 @@
 """Streams of bytes between agents and servers: a snapshot of the state, one to restore, the log of a server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager

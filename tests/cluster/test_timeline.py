@@ -1,7 +1,5 @@
 """The timeline and the health history on real servers: durability, permissions and bad input."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`acl.token_secrets = "sealed"`: who is shown a token's secret, and what disks and snapshots reveal of it."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

@@ -2,8 +2,6 @@
 and keys, and attackers that hold the secret.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

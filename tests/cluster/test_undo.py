@@ -1,7 +1,5 @@
 """Incidents that are undone with the CLI, by running the commands that its messages recommend."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import AsyncIterator

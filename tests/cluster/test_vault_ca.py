@@ -1,7 +1,5 @@
 """A real Vault as the provider of the mesh CA, behind a server that runs in this process."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from contextlib import suppress

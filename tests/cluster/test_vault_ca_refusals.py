@@ -1,7 +1,5 @@
 """Vault configurations that servers refuse before they contact Vault."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Servers with wrong wall clocks, and the certificates that such a clock leaves behind."""
 
-from __future__ import annotations
-
 import shutil
 import time
 

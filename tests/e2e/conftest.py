@@ -1,7 +1,5 @@
 """Processes for the end-to-end tests; whatever a test starts is gone when it ends, or it fails."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 import pytest

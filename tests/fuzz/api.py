@@ -7,8 +7,6 @@ Routes and parameters come from the route table; bodies are random mutations of 
 are removed and memory use is compared. `http.py` in this directory fuzzes framing: which client gets which response.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -334,7 +332,7 @@ def tidy(agent: Agent) -> None:
         answer = api.get(path)
         try:
             rows = answer.json() or ()
-        except (AssertionError, ValueError):
+        except AssertionError, ValueError:
             raise Wrong(f"GET {path}: {answer.status} {answer.body[:2000]!r}") from None
         yield from (rows if isinstance(rows, dict) else [row[name] for row in rows])
 

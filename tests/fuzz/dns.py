@@ -7,8 +7,6 @@ batches, one comes from a trusted address, one from an untrusted address, and on
 its own id, so every reply is compared with its query. A batch ends when every packet that deserves a reply has one.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import random

@@ -10,8 +10,6 @@ requests, how they are written, where they are cut, how long each piece waits, a
 An in-process run then sends as many requests with several ACL tokens (`tokens.py`).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

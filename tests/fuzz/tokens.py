@@ -4,8 +4,6 @@ Every object belongs to a team, and contains a mark with that team's name. A res
 its token may read. One more is a leak, and one fewer means that it was rendered for a token with fewer permissions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -4,8 +4,6 @@ Each host is an overlay on one root tree, which mmdebstrap builds from this mach
 from power loses all its processes at once (`cut_power`); its disk stays. Nothing leaves the namespaces.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

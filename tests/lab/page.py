@@ -1,7 +1,5 @@
 """The Ansible pages of the manual, as readers follow them: each section's commands, in their order."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Builds what most tests of the lab need. `tests/tiers/` runs this first, so that no build slows a test down."""
 
-from __future__ import annotations
-
 from tests.lab import hosts
 from tests.support.lab.builds import built
 from tests.support.lab.collection import TREES

@@ -5,8 +5,6 @@ module `rostra_start` has a join token, the script runs this file, which runs a 
 the CAs that it trusts. The servers would remove a node that has enrolled, but has never made that report.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

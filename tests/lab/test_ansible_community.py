@@ -3,8 +3,6 @@
 If a real Consul is installed, the same tasks run against it and must give the same results.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import site

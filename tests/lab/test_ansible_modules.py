@@ -1,7 +1,5 @@
 """The modules and plugins of our collection, run by Ansible against a real agent with ACLs."""
 
-from __future__ import annotations
-
 import json
 import stat
 from pathlib import Path

@@ -68,7 +68,7 @@ def run_site(module, api, given, servers=SERVERS):
     try:
         change = module.Change(HOST, api, json.loads(json.dumps(content)))
         change.write()
-    except (module.Refused, module.Undefined):
+    except module.Refused, module.Undefined:
         return None
     return change
 

@@ -1,7 +1,5 @@
 """`rostra dns setup` with a real systemd-resolved that has a global DNS server."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

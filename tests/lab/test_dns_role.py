@@ -1,7 +1,5 @@
 """The role rostra_dns: a host finds services by their names, with each resolver that Debian has for it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

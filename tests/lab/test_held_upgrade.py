@@ -1,7 +1,5 @@
 """The play `upgrade` with `rostra_max_feature_level`: trying a release, going back, and finishing."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

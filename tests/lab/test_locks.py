@@ -1,7 +1,5 @@
 """With the documented units, a lock's program stops before the next holder's starts, however the agent fails."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A running Consul on the hosts is replaced by one play; whoever asks either of them is answered until it stops."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The play `migrate_live` runs every step forwards and backwards on booted hosts, whose redirect survives a reboot."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

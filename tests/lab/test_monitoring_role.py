@@ -5,8 +5,6 @@
 role gave.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

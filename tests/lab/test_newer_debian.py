@@ -1,7 +1,5 @@
 """Debian 13 beside Debian 12 in one cluster, each with the wheelhouse for its Python, and with Envoy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

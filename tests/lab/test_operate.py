@@ -1,7 +1,5 @@
 """Every command of docs/operate/ansible.md on one cluster. Each test continues from the previous test's state."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

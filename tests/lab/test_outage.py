@@ -3,8 +3,6 @@
 `web` and `job` call `db` through the built-in proxy, and `api` through Envoy. Both destinations run on two hosts.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

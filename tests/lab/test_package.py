@@ -1,7 +1,5 @@
 """The Debian package on one host: by hand, and by the role."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

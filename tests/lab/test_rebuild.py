@@ -1,7 +1,5 @@
 """All three servers lose their disks, and the play rebuilds the cluster while its clients keep calling each other."""
 
-from __future__ import annotations
-
 import json
 import stat
 import time

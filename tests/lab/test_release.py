@@ -1,7 +1,5 @@
 """`make release`, of the last commit."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A cluster with ACLs and mesh services, built from bare hosts and one inventory."""
 
-from __future__ import annotations
-
 import copy
 import json
 import re

@@ -1,7 +1,5 @@
 """Three linked sites from one inventory: a primary, a secondary with a client agent, and an outbound-only site."""
 
-from __future__ import annotations
-
 import copy
 import json
 import re

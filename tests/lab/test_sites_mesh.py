@@ -3,8 +3,6 @@
 Each of the three sites is one host with a mesh gateway. The peer has an inventory of its own.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -7,8 +7,6 @@ with that seed as well, which tests the simulator. `search.py` finds such a seed
 
 # ruff: noqa: E501 (exact texts of other files)
 
-from __future__ import annotations
-
 import ast
 from dataclasses import dataclass
 from pathlib import Path

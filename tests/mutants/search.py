@@ -1,7 +1,5 @@
 """Print the first seed with which the simulator notices each given mutant: `python -m tests.mutants.search ID…`."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -3,8 +3,6 @@
 The exit status is 3 for a violation, and 4 if the mutant only made the simulator itself fail, which catches nothing.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A copy of the checkout, in which tests and the simulator run with one mutant at a time."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

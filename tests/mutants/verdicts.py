@@ -3,8 +3,6 @@
 A busy machine may fail these checks, but must not make a surviving mutant look caught.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import cache

@@ -1,7 +1,5 @@
 """Each module gets one network namespace with one Rostra server in it."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 
 import pytest

@@ -3,8 +3,6 @@
 Several programs contact other hosts by default (update checks, cloud metadata services). In here they reach nothing.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

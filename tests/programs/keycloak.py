@@ -1,7 +1,5 @@
 """A real Keycloak on loopback, and a shell that runs the commands of docs/guides/keycloak.md as they are written."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A Nomad server and a Nomad client that use the site's agent over TLS, and builders for their jobs."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ SIGUSR2 restarts the agent. FILE is JSON with additions to its environment, and 
 Each time that the agent becomes ready, a line `unit: ready` is printed.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """A Rostra server as a team that comes from a current Consul sets it up: default-deny ACLs, HTTPS and the mesh."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

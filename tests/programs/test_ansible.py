@@ -3,8 +3,6 @@
 tests/lab/test_ansible_community.py covers what each module creates, changes and removes.
 """
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """The commands of the guide for applications, and its examples for Python and Node.js, as they are written."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

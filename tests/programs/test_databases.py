@@ -1,7 +1,5 @@
 """Debian's PostgreSQL, MariaDB and Redis behind both proxies, through restarts and short outages."""
 
-from __future__ import annotations
-
 import select
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Datadog's test agent joins the spans of the proxies and of ddtrace into one tree."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.programs.isolation import HOST

@@ -1,7 +1,5 @@
 """The recipes of docs/guides/dns.md, with the real programs. Each must follow a change of a service's instances."""
 
-from __future__ import annotations
-
 import re
 import sys
 from contextlib import contextmanager

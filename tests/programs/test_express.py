@@ -1,7 +1,5 @@
 """Express behind denies: no request that it routes to a protected handler passes, and its other handlers stay open."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

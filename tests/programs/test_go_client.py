@@ -4,8 +4,6 @@ The SDK gives a server 2 s to open its port, which a saturated machine cannot pr
 `ROSTRA_GO_STARTS=10` instead runs ten rounds, in which every first start must succeed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

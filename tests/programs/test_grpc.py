@@ -1,7 +1,5 @@
 """Streams of grpcio through the built-in proxy, through Envoy sidecars, and through an API gateway with TLS."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """HAProxy fills a backend from SRV records. It asks only over UDP, and removes each server that a response omits."""
 
-from __future__ import annotations
-
 import csv
 from ipaddress import ip_address
 

@@ -1,7 +1,5 @@
 """Jaeger joins the spans of the proxies and of the OpenTelemetry SDK into one tree."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.programs.isolation import HOST

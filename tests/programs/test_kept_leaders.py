@@ -3,8 +3,6 @@
 Each agent has a network namespace. The leaders use the client's agent, and their standbys that of a server.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

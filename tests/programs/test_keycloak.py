@@ -1,7 +1,5 @@
 """The Keycloak guide with a real Keycloak: a protected API, sign-on in Chromium, and key rotation."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -1,7 +1,5 @@
 """The live migration of a real Consul cluster, under real programs. `migration/run.py` has the steps."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.programs.migration.forms import MARKS, run_form

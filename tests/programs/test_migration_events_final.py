@@ -1,7 +1,5 @@
 """Routine events in the phase `final` of a live migration. `migration/events.py` has the events."""
 
-from __future__ import annotations
-
 from tests.programs.migration.forms import MARKS, run_events
 
 pytestmark = MARKS

@@ -1,7 +1,5 @@
 """Nomad with workload identities, as `nomad setup consul` configures them, over HTTPS and gRPC with TLS."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import closing
 

@@ -6,8 +6,6 @@ Envoy can connect to Consul but gets no configuration from it.
 The test runs this module as a program, in private namespaces with no route out.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

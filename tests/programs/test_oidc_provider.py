@@ -1,7 +1,5 @@
 """Single sign-on and JWTs in the mesh with oidc-provider, which runs over TLS with a private CA and requires PKCE."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

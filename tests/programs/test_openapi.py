@@ -4,8 +4,6 @@ schemathesis makes the agent dial the addresses that it invents, so it must stay
 which has no way out. `ROSTRA_FUZZ_SEED` chooses other requests.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """OpenTofu with `backend "consul"`."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """boto3 and SeaweedFS, which checks signatures: odd keys work through the mesh as they do directly."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

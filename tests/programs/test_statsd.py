@@ -1,7 +1,5 @@
 """The agent's timers in Etsy's statsd and in collectd, which read samples differently."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

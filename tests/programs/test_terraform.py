@@ -1,7 +1,5 @@
 """Terraform's Consul provider, with the resources of resources.tf."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Terraform's Consul provider reads and writes dc2 through an agent of dc1."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

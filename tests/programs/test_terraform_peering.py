@@ -1,7 +1,5 @@
 """Terraform's Consul provider creates and destroys a peering and its exports."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

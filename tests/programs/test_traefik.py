@@ -1,7 +1,5 @@
 """Traefik's providers for the catalog, for the mesh and for the key/value store."""
 
-from __future__ import annotations
-
 import base64
 
 import pytest

@@ -3,8 +3,6 @@
 Vault as the mesh's CA is tested in tests/cluster/test_vault_ca.py and tests/e2e/mesh/test_mesh_ca.py.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A real Zipkin draws the graph of `mesh edges`, also if it runs in the mesh, and its outage is reported."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import time

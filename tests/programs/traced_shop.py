@@ -1,7 +1,5 @@
 """Two applications with a tracing SDK in the mesh. A client without an SDK, web, calls cart, and cart calls stock."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Mapping

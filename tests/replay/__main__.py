@@ -1,7 +1,5 @@
 """Record the kept releases, or print all differences from their recordings."""
 
-from __future__ import annotations
-
 import argparse
 
 from tests.replay.differences import differences

@@ -1,7 +1,5 @@
 """Compare the facts of recorded responses with the OpenAPI description: status, media type, headers and fields."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

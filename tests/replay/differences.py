@@ -1,7 +1,5 @@
 """Find the differences from a recording, and match them with the entries that give their reasons."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator, Sequence

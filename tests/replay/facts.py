@@ -1,7 +1,5 @@
 """Reduce the result of a step to the facts that a program may rely on. The wording of messages is not among them."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import defaultdict

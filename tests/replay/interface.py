@@ -1,7 +1,5 @@
 """A program that writes the commands and routes of the importable Rostra to a JSON file, each with its options."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

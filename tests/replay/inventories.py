@@ -3,8 +3,6 @@
 python -m tests.replay.inventories     records them with the collection of each release; it needs the git history
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

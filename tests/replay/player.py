@@ -4,8 +4,6 @@ It works in the directory of FACTS.json, and prints a transcript. It has a netwo
 scenarios can use the default ports. Importing takes most of a command's time, so it imports the CLI once and forks.
 """
 
-from __future__ import annotations
-
 import gc
 import http.client
 import http.server

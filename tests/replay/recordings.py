@@ -1,7 +1,5 @@
 """Make, store and load the recordings in `tests/releases/recordings/`. `xzcat` shows one."""
 
-from __future__ import annotations
-
 import json
 import lzma
 import re

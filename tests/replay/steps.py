@@ -30,8 +30,6 @@ These steps prepare others:
     stream                    read only the head of a response that never ends
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import Counter

@@ -5,8 +5,6 @@ the last one, because the outcome of any step may be unknown. Jobs are chosen at
 finished after all faults are healed. A voter is removed only if a majority of the remaining voters is reachable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 

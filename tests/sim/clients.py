@@ -4,8 +4,6 @@ A client trusts only a response or a "not done" error. After a timeout, a lost s
 the same request with the same origin to another server, until it knows the outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ A run has two phases. First, faults are injected (`faults.py`) while clients wri
 and the cluster must accept a write and converge within a time limit.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any

@@ -6,8 +6,6 @@ byte. Killing a process loses none of its writes, but does not make them durable
 a crash can interrupt it between or inside its steps.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

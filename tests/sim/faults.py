@@ -4,8 +4,6 @@ A fault is counted only if it had an effect, such as the crash of a running mach
 The leader is chosen as the victim more often than other servers.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 from collections.abc import Callable

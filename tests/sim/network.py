@@ -6,8 +6,6 @@ retransmitted when the path is healed. The peers of a dead process are notified.
 until a machine responds at that address again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

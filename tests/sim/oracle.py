@@ -7,8 +7,6 @@ write, and the value of a read at any index. So each acknowledgement, refusal, "
 moment when it is returned.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Any
 

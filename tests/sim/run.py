@@ -5,8 +5,6 @@ python -m tests.sim.run --seed 17              seed 17 again, with a trace of wh
 python -m tests.sim.run --seeds 100 --first 17
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

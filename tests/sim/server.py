@@ -4,8 +4,6 @@ What `server/wiring/` composes is composed here from the same parts; TLS, enrolm
 transport knows whose key the other side shows). A machine keeps its disk and clock when a process dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Short runs of the simulator with several sites. `make sim-links` does the long runs."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Short runs of a simulated live migration. `make sim-links SCENARIO=migration` does the long runs."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

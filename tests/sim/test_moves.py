@@ -1,7 +1,5 @@
 """Scripted scenarios in virtual time: servers restart at new addresses while they cannot reach each other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The simulator's invariants hold if every command pauses, and some take a different time on each server."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

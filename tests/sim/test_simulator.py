@@ -1,7 +1,5 @@
 """Short simulator runs, and tests that the simulator detects injected bugs. `make sim` does the long runs."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import time

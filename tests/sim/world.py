@@ -6,8 +6,6 @@ killed at any callback. What happens at the same time happens in the order in wh
 a function of its seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import random

@@ -7,8 +7,6 @@ Exits with 1 if the verdict (`verdict.py`) finds a problem. `python -m tests.soa
 again, also for a run that is still in progress.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -4,8 +4,6 @@ Every object is deleted or expires within minutes, so the cluster's state has a 
 that the large caches and retention windows are full within an hour: see `intervals_s`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import random

@@ -4,8 +4,6 @@ Three servers and two client agents run with ACLs (default deny), HTTPS with cli
 of one hour, which is the shortest lifetime that the mesh CA allows.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import uuid

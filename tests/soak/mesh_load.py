@@ -4,8 +4,6 @@ The sidecars of `web`, `api`, `worker` and `db` run for the whole test. Other ca
 token, certificate and intention.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing, suppress

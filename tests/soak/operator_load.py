@@ -1,7 +1,5 @@
 """What operators and their tools do: save snapshots, scrape proxies, read flows, and transfer leadership."""
 
-from __future__ import annotations
-
 import random
 
 from tests.soak.cluster import CLIENTS, NODES, SERVERS, Client

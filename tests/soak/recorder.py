@@ -1,7 +1,5 @@
 """Samples the memory, descriptors, threads, asyncio tasks and disk use of every process of the cluster."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 
@@ -62,7 +60,7 @@ async def _metrics(client: Client, node: str) -> dict[str, float]:
     """Return the node's metrics by name, or none if its agent does not respond."""
     try:
         found = await client.json(node, "GET", "/v1/agent/metrics")
-    except (UnexpectedResponse, aiohttp.ClientError, TimeoutError):
+    except UnexpectedResponse, aiohttp.ClientError, TimeoutError:
         return {}
     values = {one["Name"]: one["Value"] for one in found["Gauges"]}
     values |= {one["Name"]: one["Sum"] for one in found["Counters"]}

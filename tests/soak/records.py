@@ -10,8 +10,6 @@ Every record has `kind` and `t`, the seconds since the load started. The kinds a
 - `end`: the load has run for its whole duration.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -5,8 +5,6 @@
 Exits with 1 if the run has failed or is still in progress.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator

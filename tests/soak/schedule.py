@@ -1,7 +1,5 @@
 """Starts activities at fixed intervals, and counts how they end."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

@@ -4,8 +4,6 @@ Growth compares two windows: the last sixth of the first half (the baseline), an
 a two-hour run, these are the last ten minutes of each hour.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,10 +1,8 @@
 """Makes the archive of a feature level with the release's own code: `python -m tests.stored LEVEL COMMIT`.
 
-It needs the git history, the previous level's archive, and permission to make namespaces. Releases up to 0.3.0 need
-Python 3.11. An archive is made once: it stands for data that users have, so a test that fails on it has found a bug.
+It needs the git history, the previous level's archive, and permission to make namespaces.
+An archive is made once: it stands for data that users have, so a test that fails on it has found a bug.
 """
-
-from __future__ import annotations
 
 import argparse
 import json

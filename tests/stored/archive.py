@@ -20,8 +20,6 @@
 Every key and token in them was generated for these tests.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tarfile

@@ -1,7 +1,5 @@
 """Checks of the real agents that this version starts on an archive's directories, against the release's responses."""
 
-from __future__ import annotations
-
 import json
 import socket
 import stat

@@ -1,7 +1,5 @@
 """Checks of the servers that this version starts, in this process, on an archive's directories."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -4,8 +4,6 @@
 be set. Servers run in this process if no agent is needed, because that is several times cheaper.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Replays an archive's Raft logs with this version's state machine, and compares the state with the release's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 

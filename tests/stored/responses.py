@@ -1,7 +1,5 @@
 """HTTP requests to the nodes of an archive, and the comparison of their responses."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

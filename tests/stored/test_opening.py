@@ -1,7 +1,5 @@
 """This version starts on the directories of every release, and has the release's data. `opening.py` does the work."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

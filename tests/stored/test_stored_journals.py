@@ -1,7 +1,5 @@
 """Each release's Raft log gives the state that it gave in that release, and would not if a replay rule were wrong."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from types import ModuleType

@@ -1,7 +1,5 @@
 """One real server with default-deny ACLs and the HTTP API of agents in front of it, all in the test's own process."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path

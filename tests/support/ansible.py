@@ -1,7 +1,5 @@
 """Run Ansible tasks on this machine with the collection from the source tree, and return each task's result."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

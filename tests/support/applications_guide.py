@@ -1,7 +1,5 @@
 """The policies and examples of docs/guides/applications.md, which tests use as they are written."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.processes import REPO

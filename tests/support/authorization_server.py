@@ -1,7 +1,5 @@
 """A server for Envoy's external authorization, over HTTP or gRPC, whose verdict a test sets."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """Authorizers for tests: one that refuses all, and one that grants reads and writes by name."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Drive the web UI in this machine's headless Chromium with Playwright."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Creates and verifies certificates without the `openssl` program."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from contextlib import suppress

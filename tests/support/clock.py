@@ -5,8 +5,6 @@ leader, sessions end, and answers come too late: all by right, and none of it is
 such a gap counts as one tick. All else takes its real time. The wall clock and `perf_counter` are left alone.
 """
 
-from __future__ import annotations
-
 import _socket
 import asyncio
 import socket

@@ -3,8 +3,6 @@
 OpenTelemetry's own message classes read what comes as OTLP, and refuse each field that they do not know.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re

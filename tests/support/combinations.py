@@ -5,8 +5,6 @@ callers. A second site has one agent, `far`, with callers of the same names. Use
 namespace, because transparent mode installs nftables rules.
 """
 
-from __future__ import annotations
-
 import base64
 import ctypes
 import os

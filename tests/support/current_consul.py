@@ -4,8 +4,6 @@ It remembers the newer fields of tokens, roles and proxies, which 1.8.7 would re
 They have no effect there. DNS and gRPC are not proxied.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import threading

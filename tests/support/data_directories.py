@@ -1,7 +1,5 @@
 """Data directories of servers as recovery reads them, with real journals and snapshots, made without a server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Clients that never repeat a request, for the tests of memory limits and of overload. They count the responses."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """A DNS client on dnslib, so that tests of DNS need no `dig`."""
 
-from __future__ import annotations
-
 import socket
 
 from dnslib import EDNS0, DNSRecord

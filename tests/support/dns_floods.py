@@ -3,8 +3,6 @@
 Prints how many queries (UDP), bytes of answers (TCP) or connections there were.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Build Raft log entries from commands, apply them, and report their effects."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Each proxy has its own service and entries, which are named after it. All applic
 listener. Sidecars and the ingress and API gateways call a native service, whose TLS settings a test can choose.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket
@@ -192,6 +190,6 @@ class EveryProxy(ExitStack):
                         response = connection.getresponse()
                         if not response.headers["x-app"] or json.load(response)["path"] != path:
                             return False
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         return True

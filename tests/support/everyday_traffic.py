@@ -1,7 +1,5 @@
 """Steady calls and held connections through each kind of proxy, with a record of what they lose."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

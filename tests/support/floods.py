@@ -1,7 +1,5 @@
 """Run floods in separate processes, and read the agent's own metrics meanwhile."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -8,8 +8,6 @@ A forked agent still starts its server process and proxies by exec. It differs f
 - /proc/PID/cmdline ends in padding, and /proc/PID/environ is that of the fork server.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -3,8 +3,6 @@
 A failed test may have left its module's cluster with a deny, a stopped process or a partition.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
@@ -27,10 +25,10 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     try:
         yield
-    except (Exception, pytest.fail.Exception):
+    except Exception, pytest.fail.Exception:
         item.stash[_HAS_FAILED] = True
         raise
     finally:

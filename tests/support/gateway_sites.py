@@ -1,7 +1,5 @@
 """Two sites of one `rostra agent` process each, on loopback, with mesh gateways and a service that one calls."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from typing import Any

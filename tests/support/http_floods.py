@@ -1,7 +1,5 @@
 """Floods of HTTP, one a process: `python -m tests.support.http_floods KIND HOST PORT SECONDS`. Prints what it sent."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

@@ -1,7 +1,5 @@
 """An OpenID provider on loopback, with real keys, whose endpoints a test can make strict, slow or broken."""
 
-from __future__ import annotations
-
 import base64
 import http.server
 import json

@@ -1,7 +1,5 @@
 """Registering, exporting and reading services at the sites of `Sites`, without agents."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 They keep programs such as Vault from contacting other hosts, and leave nothing behind however a run ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import fcntl
@@ -20,7 +18,6 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
 
 CLONE_NEWNET = 0x40000000
 _CLONE_NEWUSER = 0x10000000
@@ -33,8 +30,6 @@ INSIDE = "ROSTRA_TORTURE_INSIDE"
 #: Prefixes of a command: with private network, mounts and processes, and with a network that has only loopback.
 UNSHARE = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
 ISOLATED = ["unshare", "--net", "--map-root-user", "sh", "-ec", 'ip link set lo up; exec "$@"', "sh"]
-
-T = TypeVar("T")
 
 
 def is_isolated() -> bool:
@@ -118,7 +113,7 @@ def inside(namespace: str) -> list[str]:
     return ["ip", "netns", "exec", namespace] if namespace else []
 
 
-def in_namespace(namespace: str, call: Callable[[], T]) -> T:
+def in_namespace[T](namespace: str, call: Callable[[], T]) -> T:
     """Run `call` in a named network namespace. "" is the caller's. Sockets and threads that it creates stay there."""
     if not namespace:
         return call()

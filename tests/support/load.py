@@ -5,8 +5,6 @@ acknowledged write is lost and no response is wrong. Too little load would meet 
 `wait_for_progress` in each of its steps. A test that is marked `alone` may also require the rate, with `shortfalls`.
 """
 
-from __future__ import annotations
-
 import http.client
 import math
 import socket
@@ -134,7 +132,7 @@ class Load:
                         self.acknowledged[key] = value
                         self._writes[api.host] += 1
                     break
-                except (OSError, http.client.HTTPException, AssertionError):
+                except OSError, http.client.HTTPException, AssertionError:
                     with self._counting:
                         self.refused += 1
             else:
@@ -142,7 +140,7 @@ class Load:
             if n % 8 == 0:
                 try:
                     shown = other.get(f"/v1/kv/{key}?raw")
-                except (OSError, http.client.HTTPException):
+                except OSError, http.client.HTTPException:
                     return
                 if (shown.status, shown.body) != (200, value.encode()) and shown.status not in (429, 500):
                     self.wrong.append(f"{key} at {other.address}: {shown.status} {shown.body[:80]!r}")

@@ -5,8 +5,6 @@
 and w3, while w1 is down, and lets w1 come back then. Real `Server`s with real disks in one process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Marks for some of a test's cases."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Builds or downloads the Java programs of tests and benchmarks from Maven Central. Running them needs no network."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Certificates for tests of the mesh: a CA of a trust domain and leafs with SPIFFE URIs, P-256, made in memory."""
 
-from __future__ import annotations
-
 import datetime as dt
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Configuration entries for tests: written by hand, or drawn by chance."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Run a simulator, a fuzzer or a torture test as its make target does."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -5,8 +5,6 @@ disappears with the last process. A partition is a set of pairs of bridge ports,
 packets are dropped: an unreachable host is silent, and no connection is refused or closed.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """An agent on the default ports of its own address or network namespace, for the torture tests and the benchmarks."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -1,7 +1,5 @@
 """A root that is not Rostra's: `openssl` does its work."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An `Agent` with only the parts that a test exercises."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Real Patroni with PostgreSQL, from packages (see `.ci/install`). Under root, they run as the user `postgres`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Local ports on which nothing listens: kept for a test, or left behind by a busy server."""
 
-from __future__ import annotations
-
 import socket
 from collections import deque
 

@@ -5,8 +5,6 @@ leaves a process behind fails. Each host of a test is a loopback address of its 
 short temporary directory. Nothing here sleeps blindly: `eventually` waits on a condition with a deadline.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import ctypes
@@ -26,13 +24,11 @@ import time
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from tests.support import dns_client
 from tests.support.fork_server import Forked, ForkServer
 from tests.support.waiting import PATIENCE
-
-T = TypeVar("T")
 
 REPO = Path(__file__).resolve().parents[2]
 PR_SET_PDEATHSIG = 1
@@ -56,7 +52,7 @@ class NotYet(AssertionError):
     """An awaited condition did not become true in time."""
 
 
-def eventually(what: str, look: Callable[[], T], within_s: float = 10.0, every_s: float = POLL_S) -> T:
+def eventually[T](what: str, look: Callable[[], T], within_s: float = 10.0, every_s: float = POLL_S) -> T:
     """Poll `look` and return its first true value. An exception or failed `assert` means not yet; see `waiting.py`."""
     began = time.monotonic()
     while True:

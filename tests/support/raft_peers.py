@@ -1,7 +1,5 @@
 """A RaftLog among scripted peers, whose every message the test decides."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path

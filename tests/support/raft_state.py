@@ -1,7 +1,5 @@
 """A state machine for tests of the log alone: it remembers what was applied, in order, and nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 

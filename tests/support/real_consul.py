@@ -1,7 +1,5 @@
 """One real Consul agent to compare with, where ROSTRA_CONSUL_BIN names its program."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import http.client

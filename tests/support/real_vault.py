@@ -1,7 +1,5 @@
 """A real Vault in development mode on loopback. Tests that use it are skipped if `vault` is not on the PATH."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import shutil

@@ -4,8 +4,6 @@
 any part may be. A process that is killed loses nothing that it has written, but that is still not durable.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -3,8 +3,6 @@
 See docs/contributing/releasing.md.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

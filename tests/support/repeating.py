@@ -1,7 +1,5 @@
 """Background load that is measured in calls, so that a slow machine makes a test longer and not weaker."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 Each attack opens a connection, misbehaves, and reports how long the other side kept the connection open.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import datetime
@@ -126,7 +124,7 @@ def until_closed(sock: socket.socket, began: float) -> Outcome:
             data += part
     except TimeoutError:
         raise AssertionError(f"still open after {PATIENCE_S:g} s") from None
-    except (OSError, ssl.SSLError):
+    except OSError, ssl.SSLError:
         pass
     outcome = Outcome(time.monotonic() - began)
     with contextlib.suppress(ValueError):
@@ -170,7 +168,7 @@ def over_tls(target: Target, context: ssl.SSLContext, data: bytes, *more: bytes,
         began = time.monotonic()
         try:
             sock = context.wrap_socket(plain, server_hostname="x")
-        except (OSError, ssl.SSLError):
+        except OSError, ssl.SSLError:
             return Outcome(time.monotonic() - began)
         with sock:
             with contextlib.suppress(OSError):

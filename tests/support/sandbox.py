@@ -1,7 +1,5 @@
 """Restrictions of a process: the one that the systemd units set on memory, and the limit on core dumps."""
 
-from __future__ import annotations
-
 import ctypes
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The forms in which editors and shells save the same text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 SAVED_AS: dict[str, Callable[[str], bytes]] = {

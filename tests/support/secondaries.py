@@ -1,7 +1,5 @@
 """Sites with default-deny ACLs that follow dc1, with the HTTP API in front of their servers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path

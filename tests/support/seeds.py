@@ -4,8 +4,6 @@
 belong to the release tier. `pytest -m seeds --seeds=100-199` runs all such tests with those seeds instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Iterable

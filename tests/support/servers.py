@@ -3,8 +3,6 @@
 What a test does to them is what happens to real ones: `kill` drops a server without a goodbye and keeps its data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -1,7 +1,5 @@
 """Counts the work that a reader does in each turn of the loop, by a clock that only this work moves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator

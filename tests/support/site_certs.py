@@ -1,7 +1,5 @@
 """The mesh CAs of this site and of three linked ones, and the certificates that a dishonest peer could sign."""
 
-from __future__ import annotations
-
 import datetime as dt
 import ssl
 

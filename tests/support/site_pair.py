@@ -3,8 +3,6 @@
 dc1 is the primary and translates WAN addresses. Both deny what no ACL rule allows.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

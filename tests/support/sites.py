@@ -5,8 +5,6 @@ async with Sites(tmp_path, {"dc1": 3, "dc2": 1}) as sites:
     sites.cut("dc1", "dc2")
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -4,8 +4,6 @@
 If ROSTRA_ALLOWED_SKIPS is set, as in CI, every skip is a failure unless the file in that variable lists it.
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 from collections.abc import Generator

@@ -3,8 +3,6 @@
 Without a C compiler there is none; callers say so and go without.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Saved snapshots of a store, as an agent makes them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`Datacenters` over plain Stores: linked sites without a network, whose links a test sets by hand."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ reads back after they were evaluated, `barrier_gate` holds barriers back, `disco
 starts another one, as the real port does. `refuse` makes the writes, calls and watches of a kind fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
@@ -251,9 +249,7 @@ class StoreServers:
             raise BadRequest(f"unknown act {kind}")
         raise AssertionError(kind)
 
-    async def download(
-        self, kind: str, args: dict[str, Any], *, caller: Caller = ANONYMOUS
-    ) -> AsyncGenerator[bytes, None]:
+    async def download(self, kind: str, args: dict[str, Any], *, caller: Caller = ANONYMOUS) -> AsyncGenerator[bytes]:
         answer = await self.call(kind, args)
         for piece in answer if isinstance(answer, tuple) else (answer,):
             yield piece

@@ -1,7 +1,5 @@
 """Applications that speak HTTP, services with real Envoys before them, and the examples in docs/guides."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import re

@@ -4,8 +4,6 @@ A deadline here is not a performance requirement: it is many times what an idle 
 PATIENCE times as long.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """WebSocket clients that are cheap enough to open by the thousand. They talk to `/ws` of `traffic.App`."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 docs/contributing/ci.md describes the suites.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -1,7 +1,5 @@
 """Divides groups among pytest processes, and decides when the next process starts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The sets of tests that one command runs. A test's markers decide its tier; CONTRIBUTING.md has the rules."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 _QUICK = "(smoke or not slow) and not (long or lab or programs)"

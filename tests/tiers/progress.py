@@ -3,8 +3,6 @@
 A pass counts until the group's own file changes. Other changes are listed, and a person decides what to repeat.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import subprocess

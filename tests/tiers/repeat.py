@@ -3,8 +3,6 @@
 The tests that are marked `alone` are repeated without load, as in CI.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import os

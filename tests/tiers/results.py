@@ -3,8 +3,6 @@
 CPU time includes the child processes that have ended. A shared cluster therefore counts for the test that stops it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections import defaultdict

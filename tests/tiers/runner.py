@@ -3,8 +3,6 @@
 A group that fails is repeated once, alone, after all others.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

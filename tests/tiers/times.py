@@ -1,7 +1,5 @@
 """The recorded times of a suite, in `times/`. Durations order the groups, and CPU times show growth."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ Exit status 1 if a promise (`promises.py`) is broken, or if a kind of event neve
 processes are private, and end with the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

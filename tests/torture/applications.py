@@ -4,8 +4,6 @@ Each client runs its own two destinations, so that every call has one known path
 and `db-HOST` speaks TCP behind the built-in proxy. Each client also runs three callers.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

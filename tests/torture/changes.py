@@ -1,7 +1,5 @@
 """Changes that an operator makes again and again, and the places where each must then apply."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ The search is exact; past `PASTS_MAX` it gives up and says so. `stale_reads` and
 which use the store's own ModifyIndex.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

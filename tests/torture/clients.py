@@ -7,8 +7,6 @@ segments, snapshots and slow followers come into play within minutes. A write's 
 a value tells which write it was.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -222,7 +220,7 @@ class Load:
         self.history.begin(op)
         try:
             answer = await connection.ask("GET", f"/v1/kv/{op.key}{MODE_QUERY[op.mode]}", timeout_s=rng.uniform(2, 10))
-        except (Lost, NeverSent):
+        except Lost, NeverSent:
             self.history.end(op, UNKNOWN)
             return False
         if answer.status == 200:

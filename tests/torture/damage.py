@@ -1,7 +1,5 @@
 """Damage to the files that the source declares expendable, as a bad disk or a power failure would leave it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Host facilities that can be made to fail: a wall clock, a log reader and a name server."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

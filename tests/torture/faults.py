@@ -6,8 +6,6 @@ victims and durations, but not how they interleave with client requests. A victi
 violation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -4,8 +4,6 @@ Each host is a network namespace with its own disk, clock, name server, log read
 private namespaces (`isolation.py`), because it mounts over /etc/resolv.conf and /dev/shm. Methods block.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

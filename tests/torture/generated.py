@@ -3,8 +3,6 @@
 They are the background of the events, so those that would themselves disturb the applications are left out.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -4,8 +4,6 @@ All clients of a run are in one process, so one monotonic clock orders calls and
 unique value. `None` means that the key does not exist.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import Final

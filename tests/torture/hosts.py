@@ -5,8 +5,6 @@ from it. Without one, hosts are loopback addresses. If mounting is possible, the
 filesystem. Methods block. `Host.busy` is set while a fault uses the host.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client
@@ -226,7 +224,7 @@ class TortureCluster:
         for host in among or self.servers:
             try:
                 named.add(json.loads(host.ask("GET", "/v1/status/leader", timeout_s=1.0).body))
-            except (OSError, http.client.HTTPException, ValueError):
+            except OSError, http.client.HTTPException, ValueError:
                 continue
         named.discard("")
         if len(named) != 1:

@@ -1,7 +1,5 @@
 """The key workload of a fleet, in stretches whose histories are checked separately."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -5,8 +5,6 @@ holder's host is the victim of a fault, only the lock command itself stops the p
 drawn wrappers; `consul lock` would lose track of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -1,7 +1,5 @@
 """Requests that must succeed unless an event has touched their path: lookups, calls and reads, from every host."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Rostra's promises, which ARCHITECTURE.md lists too, and the record of a round: its timeline and its violations."""
 
-from __future__ import annotations
-
 import enum
 import threading
 import time

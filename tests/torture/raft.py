@@ -13,8 +13,6 @@ that does not come back, a lock with two running holders, a kind of fault that n
 Histories and logs of a failed run are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -139,7 +137,7 @@ class Run:
             for host in self.cluster.servers:
                 try:
                     gauges = await asyncio.to_thread(host.gauges)
-                except (OSError, http.client.HTTPException, AssertionError, ValueError):
+                except OSError, http.client.HTTPException, AssertionError, ValueError:
                     continue
                 for name in COUNTERS:
                     value = gauges.get(name, 0.0)

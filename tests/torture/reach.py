@@ -3,8 +3,6 @@
 An event declares its reach before it acts. The reach lasts until the fleet has recovered from the round.
 """
 
-from __future__ import annotations
-
 import enum
 import itertools
 from collections.abc import Sequence

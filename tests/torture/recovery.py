@@ -1,7 +1,5 @@
 """The oracles that need the whole fleet: it recovers by itself, and `doctor` tells the truth meanwhile."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

@@ -3,8 +3,6 @@
 The comments name the last release that has the bug. Add `--release` to see it fail.
 """
 
-from __future__ import annotations
-
 from tests.torture.events.injection import FOLLOWER, LEADER
 from tests.torture.schedule import Event
 

@@ -1,7 +1,5 @@
 """Clients that change what the primary owns through any site, and watchers of other sites, with their final checks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random
@@ -59,7 +57,7 @@ class Changes:
     async def _send(self, connection: Connection, method: str, path: str, body: object) -> Answer | None:
         try:
             answer = await connection.ask(method, path, json.dumps(body).encode() if body else b"", timeout_s=15)
-        except (Lost, NeverSent):
+        except Lost, NeverSent:
             self.outcomes["no response"] += 1
             return None
         self.outcomes["done" if answer.status == 200 else answer.outcome or str(answer.status)] += 1
@@ -112,7 +110,7 @@ class Watcher:
             while True:
                 try:
                     answer = await connection.ask("GET", f"/v1/kv/beat?index={self.index}&wait=5m", timeout_s=330)
-                except (Lost, NeverSent):
+                except Lost, NeverSent:
                     answer = None
                 if answer is None or answer.status != 200:
                     await asyncio.sleep(0.3)

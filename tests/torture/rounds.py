@@ -1,7 +1,5 @@
 """Runs rounds of overlapping events on one fleet."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import threading

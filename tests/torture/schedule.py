@@ -1,7 +1,5 @@
 """Draws the events of a round from a seed. The same seed and number always give the same round."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ linearizable, a watch that misses its last change, or a secondary that does not 
 kind of fault has occurred. Logs of a failed run are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -4,8 +4,6 @@ Only bytes after the last whole frame are touched, so all synced and acknowledge
 seeded with the position, body) is parsed without the product's code, so that a bug in its reader cannot hide.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """The checker against histories that are known to be good and bad, and against all orders by brute force."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Sequence

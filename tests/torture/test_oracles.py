@@ -1,7 +1,5 @@
 """The rules of the torture test that need no cluster: schedules, reach, stalls and the lock's witness."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.mesh.expressions import error_in

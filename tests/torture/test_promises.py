@@ -1,7 +1,5 @@
 """`make torture` in CI and in the release tier, its named schedules, and proof that each of its oracles can fail."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

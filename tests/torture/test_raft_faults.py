@@ -1,7 +1,5 @@
 """The Raft faults of `make torture-raft`, and the rule that every kind occurs."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """`make torture-sites` for five minutes. The program itself fails if a kind of fault has not occurred."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

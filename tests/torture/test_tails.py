@@ -1,7 +1,5 @@
 """The torture test's damaged tails are ones that a power failure can leave: the journal opens and loses nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Iterator

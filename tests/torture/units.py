@@ -3,8 +3,6 @@
 There is no store of file descriptors, so a restarting agent refuses connections. The lab tests the real units.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

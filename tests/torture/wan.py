@@ -4,8 +4,6 @@ The delay comes from Debian's `vde-switch` and `vde-wirefilter`, because not eve
 inside private namespaces (`isolation.py`). A site's name works in `Network.block` like a host's, for the whole site.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

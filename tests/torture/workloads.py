@@ -1,7 +1,5 @@
 """Runs all workloads of a fleet, and judges each result against the promises. They use only public interfaces."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

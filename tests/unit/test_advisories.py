@@ -1,7 +1,5 @@
 """`make advisories`: known weaknesses of what is installed, from files."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

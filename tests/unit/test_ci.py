@@ -1,7 +1,5 @@
 """CI notices every unlisted skip and every failed stage."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

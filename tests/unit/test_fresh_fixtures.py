@@ -1,7 +1,5 @@
 """After a failure, the next test of a file gets new shared fixtures."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 Read from the source, so that an import inside of a function counts like any other (except where it is said otherwise).
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import sys
@@ -291,7 +289,7 @@ def test_a_library_is_imported_where_it_belongs(library):
 
 @pytest.mark.parametrize("part", PURE)
 def test_pure_packages_import_no_clock_randomness_or_io(part):
-    allowed = PURE[part] | PURE_LIBRARIES[part] | {"__future__", "rostra"}
+    allowed = PURE[part] | PURE_LIBRARIES[part] | {"annotationlib", "rostra"}
     wrong = [
         f"{found.where} imports {found.imported}"
         for found in imports()

@@ -1,7 +1,5 @@
 """A test cannot pass because its background load was small or absent."""
 
-from __future__ import annotations
-
 import itertools
 import socketserver
 import threading

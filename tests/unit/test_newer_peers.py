@@ -1,7 +1,5 @@
 """Maps sent over the network may gain keys: each reader ignores the keys that it does not know."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

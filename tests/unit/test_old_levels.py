@@ -3,8 +3,6 @@
 After a raise of `OLDEST_LEVEL`, the failures list the code that can be deleted.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

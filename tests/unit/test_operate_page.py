@@ -1,7 +1,5 @@
 """docs/operate/ansible.md is run by `make lab`, all of it."""
 
-from __future__ import annotations
-
 import re
 
 from tests.lab.page import sections

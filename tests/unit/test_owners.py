@@ -3,8 +3,6 @@
 The test reads the source. A new entry must say what observes the task's end, and what happens then.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 from collections.abc import Iterator

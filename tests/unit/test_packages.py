@@ -1,7 +1,5 @@
 """`make deb`: what is in the package, and that it can be built again."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

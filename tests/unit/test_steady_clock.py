@@ -1,7 +1,5 @@
 """The clock of the tests on a loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -3,8 +3,6 @@
 The servers decide it, and each announces it in its hello. An agent applies the stricter of that and its own settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

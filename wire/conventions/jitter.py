@@ -4,8 +4,6 @@ Agents wait for these delays, and the leader takes them into account before it d
 sized by the cost to a server: about 0.1 ms for a ping, and 2 ms for a TLS handshake.
 """
 
-from __future__ import annotations
-
 NODES_EACH_SECOND = 1000
 SPREAD_MAX_S = 20.0
 #: The maximum jitter before the first reconnection attempt. It is short, because the agent may be the only one that

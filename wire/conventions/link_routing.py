@@ -4,8 +4,6 @@ A gateway recognizes a link's connection by its TLS server name, and passes it t
 first sends a header of the PROXY protocol (version 1), which tells the server where the connection comes from.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The AccessorID of a service's token, on which agents and servers must agree."""
 
-from __future__ import annotations
-
 import uuid
 from contextlib import suppress
 

@@ -13,8 +13,6 @@ timer (`server/node/lock_timers.py`). A `LockDelay` below the default is the cli
 The closed time is part of the replicated state, so a change of these values needs a new feature level.
 """
 
-from __future__ import annotations
-
 #: `session_failure_timeout` is how long a node may be silent before its sessions are invalidated. The default covers
 #: six seconds without packets, and the time that the agent then needs to reconnect.
 SESSION_FAILURE_DEFAULT_S = 10.0

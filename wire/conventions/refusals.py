@@ -1,7 +1,5 @@
 """The format and limits of the report in which an agent lists its service registrations that the servers refused."""
 
-from __future__ import annotations
-
 REPORT_EVERY_S = 10.0
 OF_NODE_MAX = 64
 TEXT_CHARS_MAX = 512

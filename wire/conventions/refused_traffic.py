@@ -1,7 +1,5 @@
 """The format and limits of the report in which an agent lists the problems of its proxies, and of the leader's list."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 OF_NODE_MAX = 32

@@ -3,12 +3,8 @@
 A passing instance always serves, and a critical one never does. Only an instance with a warning depends on who asks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import Literal, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Literal, NamedTuple
 
 Status = Literal["passing", "warning", "critical"]
 
@@ -45,7 +41,7 @@ class MeshRule(NamedTuple):
         accepts_warning = warning_weight > 0 if self.as_consul else self.accepts_warning
         return serves(status, only_passing or not accepts_warning)
 
-    def choose(self, select: Callable[[MeshRule], list[T]]) -> list[T]:
+    def choose[T](self, select: Callable[[MeshRule], list[T]]) -> list[T]:
         """Return `select(rule)`, the instances of each failover target. If none has any, use the last resort."""
         found = select(self)
         return found if any(found) or self.as_consul else select(self.lenient)

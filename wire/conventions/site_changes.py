@@ -1,7 +1,5 @@
 """The report of what a site would lose and get back if its data were replaced, and its JSON and text forms."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ second. Health checks and xDS therefore split their input here first. Only frame
 errors.
 """
 
-from __future__ import annotations
-
 _HEAD_BYTES = 9
 _DATA = 0
 _HEADERS = 1

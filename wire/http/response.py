@@ -6,8 +6,6 @@ are kept. Like Go's client, the parser accepts bare line feeds, a missing reason
 error messages are Go's. If the body is truncated, late or damaged, the response ends with `is_whole` false.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Callable, Collection

@@ -7,20 +7,16 @@ key, and declare a key `NotRequired` for as long as a supported release lacks it
 handler must validate what a peer sends.
 """
 
-from __future__ import annotations
-
 from asyncio import Future
 from collections.abc import Callable
-from typing import Generic, Never, Self, TypeAlias, TypedDict, TypeVar
+from typing import Never, Self, TypedDict
 
 from rostra.wire.own_server import OwnServer
 from rostra.wire.rpc import RpcClient
 
-Request = TypeVar("Request")
-Reply = TypeVar("Reply")
 #: The type of a request parameter beside its method. It accepts only `Request`. The callable, which no request is,
 #: makes mypy infer `Request` from the method first, so that it can check a dict literal against that TypedDict.
-RequestOf: TypeAlias = Request | Callable[[Request], Never]
+type RequestOf[Request] = Request | Callable[[Request], Never]
 
 NoArguments = TypedDict("NoArguments", {})
 #: The reply of a method that has no result.
@@ -40,7 +36,7 @@ class _Declaration(str):
         return method
 
 
-class Method(_Declaration, Generic[Request, Reply]):
+class Method[Request, Reply](_Declaration):
     """The name of a request-response RPC method, typed with its request and reply. Agents call it with `Servers.call`.
 
     On the wire, such a call has the verb "act".
@@ -54,11 +50,11 @@ class Method(_Declaration, Generic[Request, Reply]):
         return server.call("act", self, request, *caller)
 
 
-class ReadMethod(Method[Request, Reply]):
+class ReadMethod[Request, Reply](Method[Request, Reply]):
     """A method that changes nothing. If it times out, its outcome is not in doubt, and the caller may simply retry."""
 
 
-class StreamMethod(_Declaration, Generic[Request, Reply]):
+class StreamMethod[Request, Reply](_Declaration):
     """The name of an RPC method that transfers a byte stream. Agents call it with `Servers.download` or
     `Servers.upload`.
 

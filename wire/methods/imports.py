@@ -1,7 +1,5 @@
 """The RPC method with which agents ask for the mesh endpoints of services of a federated datacenter."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TypedDict
 

@@ -1,7 +1,5 @@
 """RPC methods of the KV store."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TypedDict
 

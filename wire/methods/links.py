@@ -1,7 +1,5 @@
 """RPC methods that make, inspect and remove links to other datacenters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, TypedDict
 

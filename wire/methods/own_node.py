@@ -1,7 +1,5 @@
 """RPC methods with which an agent acts on its own node's catalog rows, authenticated by its node key alone."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, TypedDict
 

@@ -1,7 +1,5 @@
 """RPC methods that make, inspect and delete peerings."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TypedDict
 

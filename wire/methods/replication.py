@@ -1,7 +1,5 @@
 """RPC methods for replication from the primary datacenter."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 

@@ -5,8 +5,6 @@ no atomic memory operations, so a reader may see parts of two records. A checksu
 processor makes the bytes visible.
 """
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 from typing import NamedTuple

@@ -18,8 +18,6 @@ slice ends. It answers at least one, and the agent sends the others again. Each 
   the higher of that and `rows_index`. Otherwise `rows_index` is nil.
 """
 
-from __future__ import annotations
-
 #: The limit on the reads of a request.
 READS_MAX = 64
 #: The limit on the size of each read.

@@ -19,8 +19,6 @@ only after a leader has confirmed it.
 Between the servers of one site, the mode LAST_KNOWN asks for the last known result and never crosses the link.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from rostra.wire.errors import Internal

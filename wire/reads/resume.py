@@ -8,8 +8,6 @@ The agent thus has that server's full result, even if the state or the caller's 
 Servers keep no history for this, and never reveal a key that the caller may not see.
 """
 
-from __future__ import annotations
-
 import heapq
 from hashlib import blake2b
 from itertools import islice

@@ -6,8 +6,6 @@ exactly once, after the last frame. Incoming frames are handled within the time 
 frames wait for budget, the socket is not read, so at most one read's data is buffered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -4,8 +4,6 @@ On a host with several addresses, routing may choose another source address: the
 always used it, so a firewall or an allow list may admit only that address. It therefore remains the fallback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math
@@ -15,14 +13,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from rostra.wire.errors import RostraError
 from rostra.wire.reasons import Reason
 from rostra.wire.values.address import pack_address
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 #: The head start of the first source address.
 STAGGER_S = 0.05
@@ -59,7 +54,7 @@ async def open_transport(protocol: asyncio.Protocol, host: str, port: int, **opt
     return (await loop.create_connection(lambda: protocol, sock=connected, **options))[0]
 
 
-def retried_from_routed_address(greet: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def retried_from_routed_address[**P, T](greet: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Decorate a function that connects and sends a hello. It runs again if the server refuses the source address."""
 
     @wraps(greet)
@@ -89,7 +84,7 @@ async def connect(host: str, port: int, timeout_s: float = math.inf) -> socket.s
     return await _race(last[4], timeout_s)
 
 
-async def _from_routed_address(attempt: Callable[[], Awaitable[T]]) -> T:
+async def _from_routed_address[T](attempt: Callable[[], Awaitable[T]]) -> T:
     previous = _prefers_routed.set(True)
     try:
         return await attempt()

@@ -6,8 +6,6 @@ A payload is one msgpack array. The reader checks the length before it allocates
 this process allocate 4 GiB. A peer that exceeds the limit is disconnected (`FrameTooLarge`).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sized
 from typing import Any

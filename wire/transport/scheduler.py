@@ -10,8 +10,6 @@ frame or request. If either returns False, the reader pauses its transport, keep
 callback to `queue`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Parse and format network addresses: `host:port`, with brackets around IPv6 addresses."""
 
-from __future__ import annotations
-
 import errno
 import re
 import socket
@@ -44,7 +42,7 @@ def pack_address(host: str) -> bytes:
     """Return the 4 or 16 bytes of an IP address, or no bytes if `host` is a name."""
     try:
         return socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return b""
 
 

@@ -5,8 +5,6 @@ which corrects its distances by the measured error. Each agent computes its own 
 (`agent/cluster/membership/coordinate.py`). Coordinates of other nodes can be set through the API.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

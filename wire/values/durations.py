@@ -3,8 +3,6 @@
 `format_duration` writes the canonical form that Go prints (`90s` becomes `1m30s`).
 """
 
-from __future__ import annotations
-
 import re
 from time import gmtime, strftime
 

@@ -1,7 +1,5 @@
 """Regular expressions from untrusted clients, matched in linear time by RE2, whose syntax Go and Consul use."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable
@@ -63,7 +61,7 @@ def may_match_path(text: str) -> bool:
 
     try:
         first, last = _compiled(text).regexp.possiblematchrange(8)
-    except (BadRequest, re2.error):  # it is invalid, or RE2 finds no limits
+    except BadRequest, re2.error:  # it is invalid, or RE2 finds no limits
         return True
     return bool(first < b"0" and last >= b"/") or bool(first <= b"*" <= last)
 

@@ -1,7 +1,5 @@
 """Shorten lists and untrusted text for messages."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

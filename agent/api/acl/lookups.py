@@ -1,7 +1,5 @@
 """Parses the IDs and links in ACL requests, and reads the rows that they name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 from rostra.agent.cluster.interface import Key, Row

@@ -1,7 +1,5 @@
 """The handlers that report who has a permission, and why."""
 
-from __future__ import annotations
-
 from rostra.acl.rules import RESOURCES
 from rostra.agent.context import Agent
 from rostra.agent.http.routing import Request, Response, json_response, load_json

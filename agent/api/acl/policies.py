@@ -1,7 +1,5 @@
 """The handlers of policies and templated policies."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The JSON of policies, roles and tokens, and the warnings in responses."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b

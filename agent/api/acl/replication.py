@@ -1,7 +1,5 @@
 """The handler that reports the state of ACL replication."""
 
-from __future__ import annotations
-
 from rostra.agent.cluster.sites.replication import replication_status
 from rostra.agent.context import Agent
 from rostra.agent.http.routing import Request, Response, json_response

@@ -1,7 +1,5 @@
 """The handlers of roles."""
 
-from __future__ import annotations
-
 from rostra.agent.api.acl.lookups import (
     LINK_FIELDS,
     SHOWN_FIELDS,

@@ -1,7 +1,5 @@
 """The table of ACL routes. If ACLs are disabled, every route responds with an error that says so, as in Consul."""
 
-from __future__ import annotations
-
 from functools import wraps
 
 from msgspec.structs import replace

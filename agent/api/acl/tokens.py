@@ -5,8 +5,6 @@ encrypted (`acl.token_secrets = "sealed"`), and only to callers with `acl:write`
 token.
 """
 
-from __future__ import annotations
-
 import time
 import uuid
 from contextlib import suppress

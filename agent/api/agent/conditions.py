@@ -2,8 +2,6 @@
 how long this host can go on without servers.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

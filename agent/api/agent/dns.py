@@ -5,8 +5,6 @@ find out why an instance is excluded, the DNS selection functions are run again 
 checks, and once with each check. A DNS TXT query for `_explain.NAME` returns the same explanation as lines of text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Clients read the datacenter, addresses and limits here, so the field names and l
 included.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import platform

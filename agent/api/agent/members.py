@@ -1,7 +1,5 @@
 """`/v1/agent/members`, and the manual membership changes `join`, `leave` and `force-leave`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 
@@ -77,7 +75,7 @@ async def _how_old(agent: Agent) -> dict[str, str]:
     try:
         async with asyncio.timeout(HOW_OLD_S):
             barrier = await agent.servers.barrier("stale")
-    except (NoLeader, TimeoutError):
+    except NoLeader, TimeoutError:
         return {"X-Consul-KnownLeader": "false"}
     known = "true" if barrier.known_leader else "false"
     return {"X-Consul-KnownLeader": known, "X-Consul-LastContact": str(barrier.last_contact_ms)}

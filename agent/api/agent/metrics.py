@@ -1,7 +1,5 @@
 """`/v1/agent/metrics`: the metrics of this agent and, as `server.…`, of the server process on its host."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator
@@ -64,7 +62,7 @@ def accepts_prometheus(accept: str) -> bool:
     return False
 
 
-async def _lines(agent: Agent) -> AsyncGenerator[bytes, None]:
+async def _lines(agent: Agent) -> AsyncGenerator[bytes]:
     while True:
         yield dump_json(await as_json(agent)) + b"\n"
         await asyncio.sleep(STREAM_EVERY_S)

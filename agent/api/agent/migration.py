@@ -3,8 +3,6 @@
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 from rostra.agent.api import no_dc_route
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import acl_write, operator_read

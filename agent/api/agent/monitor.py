@@ -1,7 +1,5 @@
 """`GET /v1/agent/monitor`: streams the process log of the agent and of the server process on its host."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from functools import partial
@@ -35,7 +33,7 @@ async def monitor(request: Request, agent: Agent) -> Response:
     return Response(headers={"Content-Type": TEXT_TYPE}, pieces=lines)
 
 
-async def _lines(agent: Agent, level: str, as_json: bool, caller: Caller) -> AsyncGenerator[bytes, None]:
+async def _lines(agent: Agent, level: str, as_json: bool, caller: Caller) -> AsyncGenerator[bytes]:
     with follow_log(level, as_json=as_json) as lines:
         async with Tasks("monitor") as tasks:
             if agent.server_process is not None:

@@ -1,7 +1,5 @@
 """`/v1/internal/recovery-report`: the state of this host that a rebuild from an older snapshot would undo."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing, suppress
 

@@ -1,7 +1,5 @@
 """Routes that change a running agent's settings: `/v1/agent/reload` and `/v1/agent/token/`."""
 
-from __future__ import annotations
-
 from rostra.agent.api import no_dc_route
 from rostra.agent.api.agent.services import settled
 from rostra.agent.cluster.access.tokens import NAMES

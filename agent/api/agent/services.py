@@ -6,14 +6,11 @@ times out, the response has a header that gives the reason. A blocking query on 
 content hash differs from `?hash=`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 from urllib.parse import quote
 
 import orjson
@@ -64,9 +61,6 @@ from rostra.server.state.engine.normalize import STATUSES
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import CheckRow, ServiceRow
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError
-
-T = TypeVar("T")
-R = TypeVar("R", ServiceRow, CheckRow)
 
 SYNC_ERROR_CHARS_MAX = 300
 TOKEN_HEADER = "X-Rostra-Token"  # noqa: S105
@@ -279,7 +273,7 @@ def _enable(request: Request) -> bool:
     return BOOLEANS[value]
 
 
-async def _changed(change: Awaitable[T]) -> T:
+async def _changed[T](change: Awaitable[T]) -> T:
     try:
         return await change
     except DecodeError as error:
@@ -328,7 +322,7 @@ async def services(request: Request, agent: Agent) -> Response:
     return await _by_id(request, agent, rows, show, SERVICE_FIELDS)
 
 
-async def _by_id(
+async def _by_id[R: (ServiceRow, CheckRow)](
     request: Request, agent: Agent, rows: Iterable[R], show: Callable[[R], Json | None], known: Fields
 ) -> Response:
     """Respond with the rows that match `?filter=`, by ID. `show` returns None for a row that ACLs hide."""

@@ -1,7 +1,5 @@
 """The routes that configure and rotate the mesh CA, and report its status."""
 
-from __future__ import annotations
-
 import json
 
 from rostra.agent.api.config_entry import WARNINGS_HEADER

@@ -1,7 +1,5 @@
 """`/v1/connect/connections`: the open connections of the mesh, by service. See docs/guides/intentions.md."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Routes for the status of this host's proxies, their xDS resources, and Envoy's counters."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

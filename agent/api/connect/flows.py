@@ -3,8 +3,6 @@
 A further route replays the flow log against proposed intentions, to show which calls they would newly allow or deny.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time
@@ -228,7 +226,7 @@ async def _add_remote_denials(request: Request, agent: Agent, question: FlowQuer
                 if not remote.servers.connected:
                     return {}
                 found = await _of_all_hosts(request, remote, asked)
-        except (RostraError, TimeoutError, ValueError, TypeError, KeyError):
+        except RostraError, TimeoutError, ValueError, TypeError, KeyError:
             return {}
         return await asyncio.to_thread(flows.remote_decisions, tallies, found.tallies, agent.datacenter, datacenter)
 

@@ -1,7 +1,5 @@
 """`/v1/connect/host-denies`: callers that single hosts refuse. See docs/operate/outage.md."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from time import monotonic

@@ -1,7 +1,5 @@
 """Read-only routes that explain an intention decision and lint a draft of intentions."""
 
-from __future__ import annotations
-
 from rostra.acl.intention import LOCAL_DENY, is_local_deny, split_source
 from rostra.acl.permission import HttpRequest
 from rostra.agent.api.config_entry import entry_in

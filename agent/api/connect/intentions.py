@@ -4,8 +4,6 @@ An intention is identified by (source, destination); IDs exist only for Consul's
 implemented in `acl.intention`. A source at a linked site is written `peer:NAME/service`. Its intentions have no IDs.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from typing import Any

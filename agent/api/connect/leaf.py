@@ -4,8 +4,6 @@ A leaf certificate and a proxy's configuration snapshot both come with a private
 `service:write`.
 """
 
-from __future__ import annotations
-
 import json
 
 from rostra.acl.authorizer import DENIED

@@ -1,7 +1,5 @@
 """Refuse a deny that is no intention, if one of its names evidently matches no service."""
 
-from __future__ import annotations
-
 from rostra.agent.api.config_entry import service_names
 from rostra.agent.http.routing import Request
 from rostra.mesh.ineffective import odd_name

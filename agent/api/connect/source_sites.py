@@ -1,7 +1,5 @@
 """The sites from which calls may come: their trust bundles as a route, and their status for routes that authorize."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import orjson

@@ -1,7 +1,5 @@
 """Reads the history of one key, entry, intention or policy, and renders its versions as the API shows the object."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 
 from msgspec import Struct

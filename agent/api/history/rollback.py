@@ -4,8 +4,6 @@ The rollback is therefore validated, authorized and sent to the primary datacent
 conditional on the object's ModifyIndex, which is read before the history, so it cannot overwrite an unseen change.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from rostra.acl.intention import split_source

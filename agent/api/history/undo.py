@@ -1,7 +1,5 @@
 """`/v1/rostra/undo/INDEX`: preview and undo one write."""
 
-from __future__ import annotations
-
 from rostra.agent.api.history.objects import shown_value
 from rostra.agent.api.history.versions import NUMBER, TIMEOUT_S, route
 from rostra.agent.context import Agent

@@ -3,8 +3,6 @@
 `/v1/rostra/history/status`, `prefix` and `limits`: which keys have history, and how much of it is kept.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from base64 import b64encode

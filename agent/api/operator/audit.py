@@ -1,7 +1,5 @@
 """`GET /v1/operator/audit`: reads the audit log of the server to which this agent is connected."""
 
-from __future__ import annotations
-
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import parameters

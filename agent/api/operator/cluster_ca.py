@@ -2,8 +2,6 @@
 of node keys. Consul has no equivalent.
 """
 
-from __future__ import annotations
-
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.errors import write

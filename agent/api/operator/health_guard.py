@@ -3,8 +3,6 @@
 Failing instances beyond that limit are "held": they are still reported as passing.
 """
 
-from __future__ import annotations
-
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields

@@ -2,8 +2,6 @@
 equivalent.
 """
 
-from __future__ import annotations
-
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields

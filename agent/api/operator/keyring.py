@@ -4,8 +4,6 @@ Nodes use TLS with their own certificates instead. docs/operate/shared-secret.md
 means in Rostra, and how to rotate that secret.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 

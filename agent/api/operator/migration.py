@@ -3,8 +3,6 @@
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields

@@ -1,7 +1,5 @@
 """`/v1/operator/overrides`: tokens and connections that this datacenter refuses, whatever its primary says."""
 
-from __future__ import annotations
-
 from rostra.agent.api.connect.odd_names import refuse_odd_names
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent

@@ -1,7 +1,5 @@
 """`/v1/operator/primary`: makes this datacenter the primary, or makes it follow another one."""
 
-from __future__ import annotations
-
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
 from rostra.agent.definitions.schema import fields

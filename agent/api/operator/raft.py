@@ -6,13 +6,11 @@ took effect. JSON fields and HTTP statuses match Consul's, with additions for ea
 that wait to be admitted, and `AutoAdmitServers`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions import types
@@ -54,7 +52,6 @@ from rostra.wire.values.durations import MILLISECOND, format_duration
 RAFT_PROTOCOL = "3"
 VOTER = "voter"
 REPLICA = "replica"
-T = TypeVar("T")
 Members = Sequence[RaftMember]
 #: The timeout for a change.
 CHANGE_S = 14.0
@@ -98,7 +95,7 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
             try:  # fail fast, but let a server that has just started find its leader
                 async with asyncio.timeout(FIND_LEADER_S):
                     await agent.servers.barrier("default")
-            except (NoLeader, TimeoutError):
+            except NoLeader, TimeoutError:
                 raise NoLeader("No cluster leader: use ?stale for this server's last known list") from None
     answer = await agent.servers.call(RAFT_CONFIGURATION, {"stale": stale}, caller=request.caller)
     waiting = () if stale else await agent.servers.call(RAFT_WAITING, {}, caller=request.caller)
@@ -197,7 +194,7 @@ async def transfer_leader(request: Request, agent: Agent) -> Response:
     return json_response({"Success": True, "Leader": _server(row)})
 
 
-async def _change(
+async def _change[T](
     request: Request,
     agent: Agent,
     method: Method[ServerSelector, RaftServer],

@@ -2,8 +2,6 @@
 equivalent.
 """
 
-from __future__ import annotations
-
 import base64
 
 from rostra.agent.context import Agent

@@ -1,11 +1,10 @@
 """`/v1/operator/usage`: counts of nodes, services and instances, in the format of Consul 1.14 and later."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.agent.context import Agent
@@ -24,7 +23,7 @@ from rostra.server.state.discovery.catalog import (
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import ServiceRow, read_row
 
-_Read = Callable[[Query[object]], Awaitable[RowSet[object]]]
+_Read = Callable[[Query[object]], Awaitable[RowSet[Any]]]
 
 
 async def usage(request: Request, agent: Agent) -> Response:

@@ -5,8 +5,6 @@ trip to a server, whose reply says which tokens may have other permissions. Thos
 server responds, `acl.down_policy` decides. Only `AgentAuthorizers.recent` may skip the barrier.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import math
@@ -110,7 +108,7 @@ class AgentAuthorizers:
                 async with asyncio.timeout(FRESH_S if is_cached else ASK_S):
                     await self._servers.barrier("default")
             self._confirmed_at = began
-        except (NoLeader, TimeoutError):
+        except NoLeader, TimeoutError:
             has_leader = False
             if self._down_policy == "deny":
                 raise Denied(f'{DENIED}: no server is reachable, and acl.down_policy is "deny"') from None

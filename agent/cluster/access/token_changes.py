@@ -4,8 +4,6 @@ A barrier reports any ACL change with `PERMISSIONS_KEY`. If it also has `TOKENS_
 `token_hash` it lists are affected. Otherwise all tokens are.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from rostra.server.state.access.acl import PERMISSIONS_KEY, TOKENS_LISTED_KEY

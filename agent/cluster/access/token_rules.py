@@ -1,7 +1,5 @@
 """Fetches the rules of ACL tokens. A large policy is transferred and compiled once, however many tokens have it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from weakref import WeakValueDictionary

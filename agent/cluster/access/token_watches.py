@@ -8,8 +8,6 @@ is never mistaken for a refusal of the token. If its watch fails, the token is p
 although the servers respond, the token counts as having no permissions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterator

@@ -11,8 +11,6 @@ in `acl-tokens.json` in the data directory, as in Consul. `Tokens` has these att
 - `replication`: shown to the primary datacenter when this server asks it for a link.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

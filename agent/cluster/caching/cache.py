@@ -12,8 +12,6 @@ invalidated since the previous barrier.
   unchanged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable
@@ -29,7 +27,7 @@ from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.caching.read_batches import BegunReads, ReadBatches, Reading
 from rostra.agent.cluster.caching.watch_views import WatchViews
 from rostra.agent.cluster.contact import HOLD_S, PROBE_S
-from rostra.agent.cluster.interface import Barrier, Mode, R, ReadAnswer, Servers
+from rostra.agent.cluster.interface import Barrier, Mode, ReadAnswer, Servers
 from rostra.runtime.caches.eviction import EvictionQueue
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability.metrics import Metrics
@@ -88,7 +86,7 @@ class Results:
         #: Called with the query and the token of each watch that is started.
         self.on_new_watch: Callable[[object, str], None] = lambda query, token: None
         #: Called with a watch that keeps failing, its query and its token. Its callbacks report its recovery.
-        self.on_broken_watch: Callable[[Live[object], Query[object], str], None] = lambda watch, query, token: None
+        self.on_broken_watch: Callable[[Live[Any], Query[object], str], None] = lambda watch, query, token: None
         self.tasks = Tasks("agent.results")
         spawn = partial(self.tasks.start, "read batches")
         self._batches = {mode: ReadBatches(servers, mode, self.entries, spawn) for mode in get_args(Mode)}
@@ -115,12 +113,12 @@ class Results:
         """Estimate the memory of all results and watches, in the unit of `tuning.MEMORY_PER_ROW`."""
         return self.entries.bytes_used // 1024 + sum(8 + 2 * len(live.rows) for live in self._lives.values())
 
-    async def fetch(self, query: Query[R], *, mode: Mode = "default", token: str = "") -> Entry[R]:
+    async def fetch[R](self, query: Query[R], *, mode: Mode = "default", token: str = "") -> Entry[R]:
         """Return the rows of `query`, as fresh as the consistency `mode` requires. Raises RostraError."""
         entry, _ = await self.fetch_with_barrier(query, mode=mode, token=token)
         return entry
 
-    async def fetch_with_barrier(
+    async def fetch_with_barrier[R](
         self,
         query: Query[R],
         *,
@@ -166,7 +164,7 @@ class Results:
         self.misses += 1
         return self._batches[mode].begin(query, token, reader)
 
-    async def _last_known(self, query: Query[R], reader: bytes, barrier: Barrier) -> tuple[Entry[R], Barrier] | None:
+    async def _last_known[R](self, query: Query[R], reader: bytes, barrier: Barrier) -> tuple[Entry[R], Barrier] | None:
         """Return the agent's own result with its age, or None if the agent may have seen a later change of it."""
         lag = self.servers.lag
         entry = self.entries.find(query_id(query), reader)
@@ -184,7 +182,7 @@ class Results:
                 entry.valid = False
         return entry, replace(barrier, index=lag.highest_index, last_contact_ms=0, age_s=age_s)
 
-    async def _read_large(
+    async def _read_large[R](
         self, key: tuple[Query[R], bytes], token: str, min_index: int, admission: Admission | None
     ) -> Entry[R]:
         """Read a result that was not part of a batch. Callers share a read in flight if it is recent enough."""
@@ -194,7 +192,7 @@ class Results:
                 return entry
         return await self._read_by_stream(key, token, min_index, admission)
 
-    def _read_by_stream(
+    def _read_by_stream[R](
         self, key: tuple[Query[R], bytes], token: str, min_index: int, admission: Admission | None
     ) -> asyncio.Future[Entry[R]]:
         read = self._in_flight(key, token, min_index)
@@ -213,7 +211,7 @@ class Results:
             return None
         return None if self.has_token_changed(token_hash(token), read.permissions_version) else read
 
-    async def _read(
+    async def _read[R](
         self, key: tuple[Query[R], bytes], token: str, min_index: int, permissions_version: int
     ) -> Entry[R]:
         query, reader = key
@@ -230,7 +228,7 @@ class Results:
         if not read.task.cancelled():
             read.task.exception()  # mark it as retrieved: no waiter may be left
 
-    def may_use(self, entry: Entry[object], token: str) -> bool:
+    def may_use(self, entry: Entry[Any], token: str) -> bool:
         """Return whether `token` is known to have the permissions that a valid `entry` requires."""
         reader = self._token_keys.get(token)
         return reader is not None and self.entries.may_use(entry, reader)
@@ -247,7 +245,7 @@ class Results:
 
     # -- watches --------------------------------------------------------------------------------------------------
 
-    def live(self, query: Query[R], *, token: str = "") -> Live[R]:
+    def live[R](self, query: Query[R], *, token: str = "") -> Live[R]:
         """Return the shared watch of `query`, starting it if needed. It ends after `idle_s` without use."""
         key = (query, self._token_key(token))
         found = self._lives.get(key)
@@ -265,14 +263,14 @@ class Results:
             found.touch()
         return found
 
-    def _new_live(self, query: Query[R], token: str) -> Live[R]:
+    def _new_live[R](self, query: Query[R], token: str) -> Live[R]:
         return Live(self, query, token)
 
-    def is_watched(self, query: Query[R], *, token: str = "") -> bool:
+    def is_watched[R](self, query: Query[R], *, token: str = "") -> bool:
         """Return whether the shared watch of `query` exists, without keeping it alive."""
         return (query, self._token_key(token)) in self._lives
 
-    def live_if_ready(self, query: Query[R], *, token: str = "") -> Live[R] | None:
+    def live_if_ready[R](self, query: Query[R], *, token: str = "") -> Live[R] | None:
         """Return the shared watch of `query` if it exists and has a result. Never starts one."""
         found = self._lives.get((query, self._token_key(token)))
         if found is None or not found.is_ready:
@@ -280,7 +278,7 @@ class Results:
         found.touch()
         return found
 
-    async def cached(self, query: Query[R], *, token: str = "", has_acls: bool) -> Live[R] | None:
+    async def cached[R](self, query: Query[R], *, token: str = "", has_acls: bool) -> Live[R] | None:
         """Start the shared watch of `query` if needed, and return the watch if it can serve a `?cached` read.
 
         Return None if it cannot, for example because it has no result yet. If `has_acls` is true, the token's
@@ -311,7 +309,7 @@ class Results:
         try:
             async with asyncio.timeout(PROBE_S):
                 self.last_barrier = await self.servers.barrier("default")
-        except (NoLeader, TimeoutError):
+        except NoLeader, TimeoutError:
             if self._awaiting_servers is None:
                 self._awaiting_servers = self.tasks.start("await servers", self._await_servers())
             return False

@@ -5,8 +5,6 @@ token with those permissions may use it: the server would have sent that token t
 or expires, the results that it may have used are dropped, together with its rules.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
@@ -22,7 +20,7 @@ from rostra.acl.required_permissions import has_permissions
 from rostra.agent.cluster.access.token_changes import PERMISSIONS_HASH, TokenChanges
 from rostra.agent.cluster.caching.row_set import Rendered, Rendering, RowSet, ViewState
 from rostra.agent.cluster.caching.watch_views import view_bytes
-from rostra.agent.cluster.interface import Key, R, ReadAnswer
+from rostra.agent.cluster.interface import Key, ReadAnswer
 from rostra.runtime.concurrency.slices import LargeDict, free_in_slices, in_slices, sorted_in_slices
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import WireRow
@@ -44,7 +42,7 @@ BORROWERS_MAX = 16384
 CacheKey = tuple[Hashable, bytes | None]
 
 
-class Entry(RowSet[R]):
+class Entry[R](RowSet[R]):
     """The immutable result of one read. `valid` becomes False when one of its watch keys is invalidated."""
 
     def __init__(self, answer: ReadAnswer[R], reader: bytes = b"") -> None:
@@ -124,7 +122,7 @@ def query_bytes(query: object) -> int:
     return sys.getsizeof(repr(query))
 
 
-def _estimate(rows: list[tuple[Key, WireRow[R]]]) -> int:
+def _estimate[R](rows: list[tuple[Key, WireRow[R]]]) -> int:
     """Estimate the memory use of decoded rows from a sample. A sample may miss a large value, so all are added."""
     if not rows:
         return 0
@@ -189,7 +187,7 @@ class Entries:
         self._entries.move_to_end(key)
         return entry
 
-    def may_use(self, entry: Entry[object], reader: bytes) -> bool:
+    def may_use(self, entry: Entry[Any], reader: bytes) -> bool:
         """Return whether the token with the hash `reader` may use a valid `entry`."""
         if entry.reader == reader:
             return True
@@ -221,7 +219,7 @@ class Entries:
         self._authorizers[reader] = can, token_index
         self._rules += rules
 
-    def add(self, query: Hashable, entry: Entry[R], evaluated_at: int) -> None:
+    def add[R](self, query: Hashable, entry: Entry[R], evaluated_at: int) -> None:
         """Store a result that a server evaluated at the index `evaluated_at` or later, or mark it as not valid.
 
         It is not valid if a barrier has reported a later change of its data, or of its token.
@@ -238,7 +236,7 @@ class Entries:
         else:
             self.store((query, entry.reader), entry)
 
-    def store(self, key: CacheKey, entry: Entry[object]) -> None:
+    def store(self, key: CacheKey, entry: Entry[Any]) -> None:
         """Store `entry` under `key` without checking that it is current. One entry may take half of the size limit."""
         if (previous := self._entries.get(key)) is not None:
             self._drop(previous)

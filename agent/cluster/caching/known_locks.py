@@ -4,8 +4,6 @@ The last rows of the read's watch show most locks. But a watch may miss an acqui
 names show no sessions. So the agent also remembers the keys that its own clients have tried to acquire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ returns at once. While keys are written steadily, a client that takes each new i
 client waits on the listing's watch instead, which ignores distant writes.
 """
 
-from __future__ import annotations
-
 import time
 
 from rostra.runtime.caches.limited_map import LimitedMap

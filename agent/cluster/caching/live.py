@@ -1,7 +1,5 @@
 """A watch at the agent: a query result that a server keeps current by sending the rows that change."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -9,14 +7,14 @@ import weakref
 from bisect import bisect_left, insort
 from collections.abc import AsyncIterator, Callable, Hashable
 from itertools import islice
-from typing import Generic, Protocol
+from typing import Any, Protocol
 
 from msgspec import Struct, field
 
 from rostra.agent.cluster.caching.entries import Entry, query_bytes
 from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.agent.cluster.caching.watch_views import WatchViews
-from rostra.agent.cluster.interface import Delta, Key, R, Servers
+from rostra.agent.cluster.interface import Delta, Key, Servers
 from rostra.agent.cluster.server_lag import Freshness
 from rostra.agent.cluster.watch_failures import WatchFailures
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
@@ -51,7 +49,7 @@ class WatchOwner(Protocol):
     servers: Servers
     tasks: Tasks
     watch_views: WatchViews
-    on_broken_watch: Callable[[Live[object], Query[object], str], None]
+    on_broken_watch: Callable[[Live[Any], Query[object], str], None]
 
     @property
     def permissions_version(self) -> int: ...
@@ -59,7 +57,7 @@ class WatchOwner(Protocol):
     def has_token_changed(self, token_hash: int, version: int) -> bool: ...
 
 
-class WatchedRows(RowSet[R]):
+class WatchedRows[R](RowSet[R]):
     """The side of a watch that DNS and the proxies' configuration read."""
 
     def __init__(self, query: Query[R]) -> None:
@@ -133,10 +131,10 @@ class WatchedRows(RowSet[R]):
 class Watches(Protocol):
     """A source of shared watches: the result cache, or the stored watches of `agent/offline/`."""
 
-    def live(self, query: Query[R], *, token: str = "") -> WatchedRows[R]: ...
+    def live[R](self, query: Query[R], *, token: str = "") -> WatchedRows[R]: ...
 
 
-class _Update(Struct, Generic[R]):
+class _Update[R](Struct):
     """The chunks of one update that have arrived so far. Readers see none of it until it is complete."""
 
     is_full: bool
@@ -146,7 +144,7 @@ class _Update(Struct, Generic[R]):
     removed: dict[Key, None] = field(default_factory=dict)
 
 
-class Live(WatchedRows[R]):
+class Live[R](WatchedRows[R]):
     """A watch shared by all readers of the same query and token. Rows are replaced, never modified in place.
 
     `version` is incremented whenever rows change. `epoch` is incremented when rows change without an increase of the
@@ -190,7 +188,7 @@ class Live(WatchedRows[R]):
         """True if the token's permissions are not known to have changed since the watch began or was last confirmed."""
         return not self._results.has_token_changed(self._token_hash, self._permissions_version)
 
-    async def confirm(self, entry: Entry[object]) -> bool:
+    async def confirm(self, entry: Entry[Any]) -> bool:
         """Confirm that the token may still see the watch's rows after a change of permissions. Return `is_confirmed`.
 
         `entry` is a fresh read of the same query with the same token. The watch is confirmed if both have the same
@@ -408,7 +406,7 @@ class Moment:
 
     __slots__ = ("_has_acls", "_live", "_shown")
 
-    def __init__(self, live: Live[object], *, has_acls: bool = False) -> None:
+    def __init__(self, live: Live[Any], *, has_acls: bool = False) -> None:
         """Mark the watch's current state. With `has_acls`, a change of permissions also invalidates the marker."""
         self._has_acls = has_acls
         self._live = weakref.ref(live)  # do not keep the rows of an ended watch alive

@@ -4,8 +4,6 @@ One batch is in flight at a time, and the reads that arrive meanwhile form the n
 round trip that began before it arrived. Under overload, the newest reads wait longest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -16,7 +14,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from rostra.agent.cluster.caching.entries import Entries, Entry, query_id
-from rostra.agent.cluster.interface import Barrier, Mode, R, Read, ReadAnswer, Servers
+from rostra.agent.cluster.interface import Barrier, Mode, Read, ReadAnswer, Servers
 from rostra.server.state.engine.protocols import Query
 from rostra.wire.errors import NoLeader, RostraError, from_wire
 from rostra.wire.reads.fetch import READS_MAX
@@ -70,7 +68,7 @@ class ReadBatches:
         queued.waiters[reading] = None
         return reading
 
-    async def read(self, query: Query[R], token: str, reader: bytes) -> tuple[Entry[R] | None, Barrier]:
+    async def read[R](self, query: Query[R], token: str, reader: bytes) -> tuple[Entry[R] | None, Barrier]:
         """Begin a read and wait for it. A cancelled read leaves the queue. Raises RostraError."""
         reading = self.begin(query, token, reader)
         try:
@@ -112,7 +110,7 @@ class ReadBatches:
                 queued.finish(None if answer is None else self._entry(query, reader, answer, barrier), barrier)
         return len(answers)
 
-    def _entry(self, query: Hashable, reader: bytes, answer: ReadAnswer[R], barrier: Barrier) -> Entry[R]:
+    def _entry[R](self, query: Hashable, reader: bytes, answer: ReadAnswer[R], barrier: Barrier) -> Entry[R]:
         """Return the cache's entry for `answer`. An entry that the token may use is kept, with its rendered bodies."""
         if answer.authorizer is not None:
             self._entries.remember_rules(reader, answer.authorizer, answer.token_index)

@@ -4,17 +4,15 @@ Cached results (`entries.py`) and watches (`live.py`) are both a `RowSet`. Each 
 assembled once per change, in time slices that do not block the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
-from typing import Any, Generic
+from typing import Any
 
 from msgspec import Struct
 
-from rostra.agent.cluster.interface import Key, R, Row
+from rostra.agent.cluster.interface import Key, Row
 from rostra.runtime.concurrency.slices import each_in_slices, in_slices, next_slice
 from rostra.server.state.engine.rows import WireRow
 
@@ -72,7 +70,7 @@ class ViewState:
     task: asyncio.Task[None] | None = None
 
 
-class RowSet(Generic[R]):
+class RowSet[R]:
     """The rows of a query result at one index, in key order, and the cached response bodies rendered from them."""
 
     def __init__(self) -> None:

@@ -1,7 +1,5 @@
 """The cluster's index when this agent started. It separates the user events of this run from earlier ones."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rostra.agent.cluster.interface import Servers

@@ -4,8 +4,6 @@ Each watch keeps a view, a rendered body, for each filter that clients use on it
 of one watch multiply, so all watches together have this further limit.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 from collections.abc import Hashable

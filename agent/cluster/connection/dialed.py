@@ -1,7 +1,5 @@
 """A server's address, and a connection to it that the agent has opened beside the one in use."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

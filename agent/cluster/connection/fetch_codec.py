@@ -1,7 +1,5 @@
 """Encodes the reads of a "fetch" request, and decodes the server's answers. `wire/reads/fetch.py` describes both."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
@@ -18,7 +16,7 @@ def encode_read(read: Read) -> bytes:
     """Encode one read. One that does not fit into a batch becomes empty, which the server leaves unanswered."""
     try:
         encoded = pack((*encode_value(read.query), read.token, read.wants_rules))
-    except (ValueError, OverflowError):  # `Servers.read` reports this to the one request that it concerns
+    except ValueError, OverflowError:  # `Servers.read` reports this to the one request that it concerns
         return b""
     return encoded if len(encoded) <= READ_BYTES_MAX else b""
 

@@ -4,8 +4,6 @@ Joining nodes ask any agent for this list (`agent/cluster/membership/join.py`). 
 periodically, even if the agent itself stays connected to the same server for months. `in_order` chooses among them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

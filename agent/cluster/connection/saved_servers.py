@@ -1,7 +1,5 @@
 """The files in which a node saves the servers that it knows. One is read before the server process is spawned."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 
@@ -18,7 +16,7 @@ def joined_servers(directory: Path) -> list[str]:
     """Return the "host:port" of each server saved in `directory`."""
     try:
         return [host_port(host, port) for host, port, _ in damaged_files.read(directory / FILE_NAME, parse) or ()]
-    except (OSError, damaged_files.Damaged):
+    except OSError, damaged_files.Damaged:
         return []
 
 

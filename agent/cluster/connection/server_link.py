@@ -4,8 +4,6 @@ This module keeps the connection, and sends reads and read barriers. `server_req
 `agent/cluster/interface.py` describes each. `sick_servers.py` decides whether to leave a connected server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random
@@ -43,7 +41,7 @@ from rostra.agent.cluster.contact import (
     Contact,
     Phase,
 )
-from rostra.agent.cluster.interface import Barrier, Fetched, Key, Mode, R, Read, ReadAnswer, SickServer
+from rostra.agent.cluster.interface import Barrier, Fetched, Key, Mode, Read, ReadAnswer, SickServer
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.single_flight import SingleFlight
@@ -236,7 +234,7 @@ class ServerLink(ServerRequests):
         client.call_for(begun, "write", (self._client_id, self._sequence, first), kind, args, caller.packed())
         return True
 
-    async def read(self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
+    async def read[R](self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
         kind, args = encode_value(query)
         deadline = time.monotonic() + HOLD_S
         while True:
@@ -246,7 +244,7 @@ class ServerLink(ServerRequests):
             except Denied:
                 self.lag.index_wanted.set()
                 raise
-            except (Timeout, TimeoutError):
+            except Timeout, TimeoutError:
                 raise self._late_read_error() from None
             except Lost:
                 if time.monotonic() >= deadline:
@@ -258,7 +256,9 @@ class ServerLink(ServerRequests):
             return NoLeader()
         return overloaded(f"a read made no progress for {HOLD_S:g} s; retry later")
 
-    async def _read(self, client: RpcClient, kind: str, args: object, min_index: int, caller: Caller) -> ReadAnswer[R]:
+    async def _read[R](
+        self, client: RpcClient, kind: str, args: object, min_index: int, caller: Caller
+    ) -> ReadAnswer[R]:
         with closing(client.stream("read", kind, args, min_index, caller.packed())) as stream:
             rows: list[tuple[Key, WireRow[R]]] = []
             while (chunk := await next_chunk(stream, HOLD_S)) is not None:

@@ -6,8 +6,6 @@ exits or fails to start is restarted with backoff, unless its data is damaged (e
 dir>/server/socket` holds the path of the server process's local socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

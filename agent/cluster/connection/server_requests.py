@@ -5,8 +5,6 @@ idempotent: a write keeps its client ID and sequence number when it is retried, 
 state machine applies each such pair only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -14,11 +12,11 @@ import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import closing
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from rostra import __version__
 from rostra.agent.cluster.contact import HOLD_S, OUTAGE_HOLD_S, Phase
-from rostra.agent.cluster.interface import Barrier, Delta, Mode, R, Result
+from rostra.agent.cluster.interface import Barrier, Delta, Mode
 from rostra.agent.cluster.server_lag import ServerLag
 from rostra.server.state.engine.protocols import Command, Query
 from rostra.server.state.federation.primary_owned import OWNED_KINDS
@@ -26,14 +24,12 @@ from rostra.server.state.required_level import NEEDS, OWN_SERVER_COMMANDS
 from rostra.wire.caller import ANONYMOUS, Caller
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, Timeout
-from rostra.wire.methods import Method, ReadMethod, Reply, Request, RequestOf, StreamMethod
+from rostra.wire.methods import Method, ReadMethod, RequestOf, StreamMethod
 from rostra.wire.primary_redirect import UNKNOWN_PRIMARY, follow_redirect
 from rostra.wire.progress import postponed
 from rostra.wire.reads.resume import Held
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import CHUNK_BYTES, DONE, FULL, HIDES, ByteStream, Lost, RpcClient
-
-T = TypeVar("T")
 
 #: The agent's timeout for a write.
 WRITE_S = 10.0
@@ -117,7 +113,7 @@ class ServerRequests:
     def has_open_transfer(self) -> bool:
         return not all(stream.is_over for stream in self._transfers)
 
-    async def write(
+    async def write[Result](
         self, command: Command[Result], *, caller: Caller = ANONYMOUS, timeout_s: float = WRITE_S
     ) -> Result:
         kind, args = encode_value(command)
@@ -183,7 +179,7 @@ class ServerRequests:
         finally:
             del self._outstanding[sequence]
 
-    async def watch(self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
+    async def watch[R](self, query: Query[R], *, token: str = "") -> AsyncIterator[Delta[R]]:
         kind, args = encode_value(query)
         seen = 0  # the next server may be behind the last one: it answers when it has caught up
         present = 0  # the leader's index after a refusal: a server that is behind may not know the token yet
@@ -243,7 +239,7 @@ class ServerRequests:
             finally:
                 stream.close()
 
-    async def call(
+    async def call[Request, Reply](
         self,
         method: Method[Request, Reply],
         args: RequestOf[Request],
@@ -280,9 +276,9 @@ class ServerRequests:
             finally:
                 self._once_calls -= once
 
-    async def download(
+    async def download[Request, Reply](
         self, method: StreamMethod[Request, Reply], args: RequestOf[Request], *, caller: Caller = ANONYMOUS
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         deadline = time.monotonic() + HOLD_S
         is_reopened = not args or getattr(method, "own_server", None) is not None  # by its caller
         while True:
@@ -300,7 +296,7 @@ class ServerRequests:
                     data = await self._told(stream.next())
                 return
 
-    async def upload(
+    async def upload[Request, Reply](
         self,
         method: StreamMethod[Request, Reply],
         args: RequestOf[Request],
@@ -329,7 +325,7 @@ class ServerRequests:
     def _note_transfer(self, stream: ByteStream) -> None:
         self._transfers = {stream, *(other for other in self._transfers if not other.is_over)}
 
-    async def _told(self, answer: Awaitable[T]) -> T:
+    async def _told[T](self, answer: Awaitable[T]) -> T:
         """Await a server's response, and reword the error of an older server that does not support the request."""
         try:
             return await answer

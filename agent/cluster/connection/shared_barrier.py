@@ -4,8 +4,6 @@
 instead.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import socket

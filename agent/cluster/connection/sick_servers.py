@@ -10,8 +10,6 @@ Meanwhile it keeps a second connection to its own, which shows when that has rec
 only it can serve.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

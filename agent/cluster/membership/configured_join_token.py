@@ -4,8 +4,6 @@ A token of an older cluster CA is usually a leftover from before a rotation. A n
 key may have leaked. But servers that were rebuilt from a snapshot have an older CA too, and create new tokens with it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path

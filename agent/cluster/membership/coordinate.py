@@ -5,8 +5,6 @@ measures each round trip during a TCP handshake, so a busy agent does not distor
 servers append a coordinate to the Raft log only if it has changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket
@@ -98,12 +96,12 @@ async def measure_s(server: ServerAddress) -> float:
     try:
         async with asyncio.timeout(CONNECTING_S):
             transport = await open_transport(asyncio.Protocol(), server.host, server.port)
-    except (OSError, TimeoutError, ValueError, OverflowError):  # the last two: an invalid address
+    except OSError, TimeoutError, ValueError, OverflowError:  # the last two: an invalid address
         return math.inf
     try:
         info = transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
         return float(struct.unpack_from("I", info, _RTT_AT)[0]) / 1e6
-    except (OSError, struct.error):  # it was closed at once
+    except OSError, struct.error:  # it was closed at once
         return math.inf
     finally:
         transport.abort()

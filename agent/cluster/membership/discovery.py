@@ -6,8 +6,6 @@ servers, at intervals that double up to `retry_interval`. After a failed lookup,
 failure is logged only if its reason differs from the previous one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ that, the node presents its certificate and trusts the CA, so the secret can be 
 the separate server process renews the certificate, and the agent only reloads it (`follow_server_certificate`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -123,7 +121,7 @@ class Certificate:
             try:
                 pem = str(answer["cert_pem"])
                 anchors = str(answer["anchors_pem"])
-            except (TypeError, KeyError):
+            except TypeError, KeyError:
                 raise BadRequest("the server's response is not a certificate") from None
             trusts_secret = answer.get("trusts_secret") is not False
             await asyncio.to_thread(identity.install_certificate, pem, anchors, trust_enrolment=trusts_secret)

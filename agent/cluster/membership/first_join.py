@@ -4,8 +4,6 @@ The join port accepts only members, so the node cannot ask other agents for serv
 `retry_join` as servers instead, besides the servers that the token lists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Sequence

@@ -10,8 +10,6 @@ A joining node calls `discover`, which sends `servers` to each `retry_join` addr
 the TLS handshake with each listed server decides whether that server is trusted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
@@ -424,7 +422,7 @@ def _values(kind: type[AgentInfo] | type[ServerHint], data: Mapping[str, object]
     """Extract and validate the values in `data` for the fields of the dataclass `kind`. Integers must be valid
     ports.
     """
-    return {f.name: (_port if f.type == "int" else _text)(data, f.name) for f in fields(kind)}
+    return {f.name: (_port if f.type is int else _text)(data, f.name) for f in fields(kind)}
 
 
 def _list(value: object) -> Sequence[object]:

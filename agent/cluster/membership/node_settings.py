@@ -1,7 +1,5 @@
 """Values derived from the agent's configuration: data directory, enrolment secrets and server process settings."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 

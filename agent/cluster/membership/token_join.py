@@ -6,8 +6,6 @@ the list of servers, their access policy and an agent token. It accepts them fro
 or which proves that it holds the CA's key (`runtime/tls/server_proof.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random
@@ -184,5 +182,5 @@ def _install(identity: NodeIdentity, data_dir: Path, answer: dict[str, Any], pol
         identity.joined(*pems, trust_enrolment=answer.get("trusts_secret") is not False)  # last: it commits the join
     except OSError as e:
         raise BadRequest(f"{e.filename or data_dir}: {e.strerror}") from None
-    except (TypeError, KeyError):
+    except TypeError, KeyError:
         raise BadRequest("this version cannot read the servers' response") from None

@@ -4,8 +4,6 @@ Requests for them go over the agent's one connection to a server of this site, w
 (`server/federation/requests/outbound.py`). Indexes and watch keys differ between sites, so no cache is ever shared.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
@@ -18,7 +16,7 @@ from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.live import WatchedRows, Watches
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.connection.server_requests import ServerRequests
-from rostra.agent.cluster.interface import Barrier, Fetched, Mode, R, Read, ReadAnswer, Servers
+from rostra.agent.cluster.interface import Barrier, Fetched, Mode, Read, ReadAnswer, Servers
 from rostra.agent.cluster.sites.remote_results import RemoteResults
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import read_row
@@ -55,7 +53,7 @@ class RemoteServers(ServerRequests):
     def begin_write(self, kind: str, args: Mapping[str, object], caller: Caller, outcome: Outcome) -> bool:
         return False
 
-    async def read(self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
+    async def read[R](self, query: Query[R], *, min_index: int = 0, token: str = "") -> ReadAnswer[R]:
         raise BadRequest(f"reads from datacenter {self.datacenter} go through its result cache")
 
     async def fetch(self, mode: Mode, reads: Sequence[Read], first_came: float) -> tuple[Barrier, list[Fetched]]:

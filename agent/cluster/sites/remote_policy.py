@@ -4,8 +4,6 @@ The agent needs them for the few forwarded routes that it checks or evaluates it
 the token. Its servers still authorize every read and write.
 """
 
-from __future__ import annotations
-
 from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.cluster.access.authorizers import KNOWN_MAX, Known
 from rostra.agent.cluster.access.token_rules import TokenResolver
@@ -74,7 +72,7 @@ class RemotePolicy:
         try:
             can, reply = await self._resolver.resolve(self._site.servers, caller.token)
             return Known(can, str(reply["who"]))
-        except (AttributeError, LookupError, RecursionError, TypeError, ValueError):
+        except AttributeError, LookupError, RecursionError, TypeError, ValueError:
             raise self._malformed() from None
 
     def _malformed(self) -> RostraError:

@@ -7,8 +7,6 @@ While the site is unreachable, default and consistent reads fail. Stale reads an
 this site's servers, with its age: see `Barrier.age_s` and `Live.age_s`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
@@ -20,7 +18,7 @@ from rostra.agent.cluster.caching.cache import Admission, Results
 from rostra.agent.cluster.caching.entries import Entry, query_id
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.caching.read_batches import BegunReads
-from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, R, ReadAnswer, Servers
+from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, ReadAnswer, Servers
 from rostra.runtime.concurrency.backoff import Backoff
 from rostra.runtime.concurrency.rounds import Rounds
 from rostra.server.state.engine.protocols import Query
@@ -43,7 +41,7 @@ CONNECT_S = 7.0
 SILENT_S = 40.0
 
 
-class RemoteEntry(Entry[R]):
+class RemoteEntry[R](Entry[R]):
     """The result of a remote read. It is never `valid`, because only the other site can tell if it is still current."""
 
     validator = b""
@@ -67,7 +65,7 @@ class RemoteResults(Results):
         self.connected_by = connected_by
         self._rounds: Rounds[tuple[Entry[Any], Barrier]] = Rounds(partial(self.tasks.start, "remote read"))
 
-    async def fetch_with_barrier(
+    async def fetch_with_barrier[R](
         self,
         query: Query[R],
         *,
@@ -83,7 +81,7 @@ class RemoteResults(Results):
     async def lease_barrier(self) -> None:
         await self.fetch(SessionInfo(""))  # empty, and public
 
-    async def _revalidate(self, key: tuple[Query[R], bytes], mode: Mode, token: str) -> tuple[Entry[R], Barrier]:
+    async def _revalidate[R](self, key: tuple[Query[R], bytes], mode: Mode, token: str) -> tuple[Entry[R], Barrier]:
         deadline = time.monotonic() + CONNECT_S
         permissions_version = self.local.permissions_version
         cache_key = query_id(key[0]), key[1]
@@ -96,7 +94,7 @@ class RemoteResults(Results):
             try:
                 entry, status = await self._receive(stream, held)
                 break
-            except (Timeout, TimeoutError):
+            except Timeout, TimeoutError:
                 raise NoLeader(f"datacenter {self.datacenter} did not respond to a read in time") from None
             except Lost:
                 if time.monotonic() >= deadline:
@@ -112,7 +110,7 @@ class RemoteResults(Results):
         age_s = None if status.age_ms is None else status.age_ms / 1000
         return entry, Barrier(entry.index, status.known_leader, status.last_contact_ms, age_s)
 
-    async def _receive(self, stream: Stream, held: Entry[R] | None) -> tuple[Entry[R], Status]:
+    async def _receive[R](self, stream: Stream, held: Entry[R] | None) -> tuple[Entry[R], Status]:
         head = await next_chunk(stream, SILENT_S)
         status = read_status(head, self.datacenter)
         if head.flags & UNCHANGED and held is not None:
@@ -130,7 +128,7 @@ class RemoteResults(Results):
                 return entry, status
         raise Lost
 
-    def _new_live(self, query: Query[R], token: str) -> Live[R]:
+    def _new_live[R](self, query: Query[R], token: str) -> Live[R]:
         return RemoteLive(self, query, token)
 
     async def check_permissions(self) -> bool:
@@ -145,7 +143,7 @@ class RemoteResults(Results):
         await super().close()
 
 
-class RemoteLive(Live[R]):
+class RemoteLive[R](Live[R]):
     """A watch of another datacenter. While that is unreachable, it keeps its rows and is not current.
 
     Callbacks are also called when the datacenter becomes unreachable or reachable. If there is no last known result,

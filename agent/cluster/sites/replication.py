@@ -1,7 +1,5 @@
 """Asks the servers whether their datacenter follows a primary, and how replication is doing."""
 
-from __future__ import annotations
-
 from rostra.agent.cluster.interface import Servers
 from rostra.server.state.federation.link import LINKS_MAX
 from rostra.wire.caller import Caller

@@ -4,8 +4,6 @@ The agent finds the addresses, because it runs the cloud lookups and holds the r
 links (`server/federation/admission/linking.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -4,8 +4,6 @@ A proxy's configuration only has to watch `ImportedInstances(site, service, conn
 the token of that watch, and is repeated for as long as the watch exists, because the servers let it expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

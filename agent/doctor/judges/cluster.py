@@ -1,7 +1,5 @@
 """The tests of the servers, as this host sees them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

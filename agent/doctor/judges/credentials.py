@@ -1,7 +1,5 @@
 """The tests of certificates and tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rostra.agent.doctor.facts import (

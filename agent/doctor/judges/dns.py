@@ -1,7 +1,5 @@
 """The tests of the agent's DNS server, the host's resolver and the recursors."""
 
-from __future__ import annotations
-
 from rostra.agent.doctor.facts import (
     Facts,
 )

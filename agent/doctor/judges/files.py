@@ -1,7 +1,5 @@
 """The tests of the configuration, the data directory and its disk."""
 
-from __future__ import annotations
-
 import math
 import re
 import stat

@@ -1,7 +1,5 @@
 """The tests of this host's addresses and ports, and of the agent, the server process and the proxies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from rostra.agent.definitions.values import ANY_ADDRESS

@@ -1,7 +1,5 @@
 """The tests of links to other datacenters, and of a live migration from Consul."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from rostra.agent.config import Config

@@ -1,7 +1,5 @@
 """The tests of what the host's maintenance can break: nftables rules and loaded libraries."""
 
-from __future__ import annotations
-
 from rostra.agent.doctor.facts import (
     Facts,
 )

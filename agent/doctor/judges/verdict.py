@@ -1,7 +1,5 @@
 """The result of a test, and the reasons and phrases that several tests share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple

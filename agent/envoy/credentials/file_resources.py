@@ -3,8 +3,6 @@
 See `file_watches.py` and `key_watches.py`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy

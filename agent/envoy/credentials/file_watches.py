@@ -9,8 +9,6 @@ An Envoy that was started by hand has an unknown user and file system, so it nev
 is made to read them again every `REREAD_S`. So does any Envoy for files that the agent has never been able to use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -8,8 +8,6 @@ Envoy is left to fetch only while the agent has no keys and has not connected to
 the Envoy that is being configured, or the CA file may be readable only by Envoy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Find the built-in proxies that do not respond. The kernel still accepts for them, so their TCP checks pass."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rostra.agent.envoy.instances import Envoys

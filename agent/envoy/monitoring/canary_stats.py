@@ -5,8 +5,6 @@ that were retried. Denied requests are counted separately. These are all request
 and the *forbidden* requests of other callers: those that get the status 403 or the gRPC status PERMISSION_DENIED.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

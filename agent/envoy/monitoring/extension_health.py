@@ -4,8 +4,6 @@ Failed calls alone do not prove that, because one caller could provoke them. So 
 an authorization server must also fail the agent's own test. Envoys without extensions are not polled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """Send a test request to a gRPC authorization server."""
 
-from __future__ import annotations
-
 #: An encoded CheckRequest whose `attributes.request.http` has the method GET and the path "/".
 _GET_ROOT = b"\x0a\x0c\x22\x0a\x12\x08\x12\x03GET\x22\x01/"
 

@@ -6,8 +6,6 @@ warning would take the instance out of the mesh, although the proxy still serves
 `rostra doctor` on a server and for the web UI.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ is nearly empty. Instead, a sidecar may take most of what the others leave free.
 listeners, so changing them drains nothing, and they stay in force while the agent is down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

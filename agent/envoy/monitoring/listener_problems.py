@@ -4,8 +4,6 @@ A sidecar's listeners have SO_REUSEPORT for handovers, so a second bind by the s
 another agent's Envoy. Outside a handover, each listener has exactly one socket, even during a hot restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

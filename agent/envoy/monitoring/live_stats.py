@@ -4,8 +4,6 @@ Envoy keeps the stats of a removed listener until its drain time ends, which tak
 proxies are requested in batches, so that neither a filter nor a response grows with their number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

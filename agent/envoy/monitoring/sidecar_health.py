@@ -4,8 +4,6 @@ The check belongs to the sidecar, so the service itself stays in DNS. Intentions
 the connection to the servers are not inputs here. `extension_health.py` finds the extensions that fail.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The agent and the proxies' unit both create these files, and either may stop fir
 the Envoys that exist, which also covers crashes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -7,8 +7,6 @@ The drain time is long if this process can reset single connections (`resets.py`
 to close a denied connection, so it is short.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -6,8 +6,6 @@ with the fields of `sockets.Selection`. The response is one line with `reset` (t
 sides can be of different releases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

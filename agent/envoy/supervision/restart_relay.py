@@ -8,8 +8,6 @@ A datagram is a length of 8 bytes and a `HotRestartMessage` of Envoy's `hot_rest
 and the layout of its shared memory, for as long as `envoy --hot-restart-version` stays the same.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Explain why an Envoy has the short drain time instead of having single connections reset (ADR 44)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple

@@ -5,8 +5,6 @@ an error on which it closes the other half of the relayed connection. That half 
 too. This needs Linux 5.6 and permission to trace Envoy.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

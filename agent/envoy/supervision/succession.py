@@ -5,15 +5,13 @@ process *drain*: it stops listening, and ends with its last connection. A succes
 that merely waits, for its configuration or for a port, is kept until the next reload, because it may have connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from rostra.connect_proxy.hot_restart import HANDSHAKES_S, RETIRED_S_MAX
 from rostra.runtime.concurrency.backoff import Backoff
@@ -72,10 +70,7 @@ class Generation(ABC):
         """Take back what a failed successor has taken."""
 
 
-G = TypeVar("G", bound=Generation)
-
-
-class Succession(Generic[G]):
+class Succession[G: Generation]:
     """All processes of one proxy. Supervise `serve`, and call `close` after it has been cancelled."""
 
     def __init__(self, name: str, create: Callable[[Any], G]) -> None:

@@ -4,8 +4,6 @@ These are Consul's `http_config.block_endpoints`, `allow_write_http_from` and `r
 `agent/http/server/app.py` checks them before a handler runs. `connect.enabled = false` blocks the paths of the mesh CA.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping, Sequence
 

@@ -4,8 +4,6 @@ The servers authorize most requests themselves. The agent checks only the reques
 those for its local services, checks, proxies and private keys.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Callable

@@ -5,8 +5,6 @@ agent's own RPCs. The fast path bypasses these checks, so it is disabled while a
 refuse are throttled separately, by `AuthThrottle`.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Container, Iterator

@@ -8,13 +8,12 @@ current index, the query also waits.
 A stale result needs the leader's confirmation if it is older than `?max_stale`, or than the client's index.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random
 import time
 from contextlib import ExitStack
+from typing import Any
 
 from msgspec import Struct
 
@@ -64,7 +63,7 @@ class _Run(Struct):
 
 
 #: The runs of this event loop iteration that equal requests may copy, by watch (and so by token), version and target.
-_woken_runs: dict[tuple[Live[object], int, str], tuple[Reads, Response, dict[str, str]]] = {}
+_woken_runs: dict[tuple[Live[Any], int, str], tuple[Reads, Response, dict[str, str]]] = {}
 
 
 async def run_handler(request: Request, route: Route, agent: Agent, source: Source | None = None) -> Response:
@@ -212,7 +211,7 @@ async def _wait_for_change(reads: Reads, deadline: float) -> bool:
     return reads.is_ahead_of_index or await _wait_for_any(reads, watches, deadline)
 
 
-async def _wait_for_any(reads: Reads, watches: dict[Dependency, Live[object]], deadline: float) -> bool:
+async def _wait_for_any(reads: Reads, watches: dict[Dependency, Live[Any]], deadline: float) -> bool:
     now = asyncio.get_running_loop().time
     if any(watch.is_ready and (watch, watch.version) != (one.watch, one.version) for one, watch in watches.items()):
         return True

@@ -4,12 +4,9 @@ For queries that wait on the servers, the servers end the watch themselves. Requ
 proxy snapshot, a local service or a log line wait only on the agent, so the agent has to interrupt them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
-from typing import TypeVar
 
 from rostra.agent.cluster.access.token_watches import TokenState
 from rostra.agent.context import Agent
@@ -18,8 +15,6 @@ from rostra.agent.http.blocking.driver import run_handler
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request, Response, Route
 from rostra.wire.errors import Denied
-
-T = TypeVar("T")
 
 
 class _Interrupted(Exception):
@@ -66,7 +61,7 @@ async def _next_piece(request: Request, agent: Agent, may: May, piece: Awaitable
         return None
 
 
-async def _unless(request: Request, agent: Agent, work: Awaitable[T], matters: Callable[[TokenState], bool]) -> T:
+async def _unless[T](request: Request, agent: Agent, work: Awaitable[T], matters: Callable[[TokenState], bool]) -> T:
     def interrupt(state: TokenState) -> None:
         if not scope.expired() and (not state.exists or matters(state)):
             scope.reschedule(0)

@@ -10,8 +10,6 @@ A frozen or restarting agent cannot fail a request. So the same holders and leas
 watchdog, and decide whether the ports stay open during a restart (`holders_may_wait_s`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ The route's own handler runs in both cases; only its `Source` differs. A read th
 interrupted if the stored state can answer it. Any other read is left alone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -15,13 +15,11 @@ is unchanged and connected. Such a request needs the round trip only if ACLs are
 permissions. It is answered even if the round trip fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol
 
 from msgspec import Struct
 
@@ -68,7 +66,7 @@ class FastRead(Struct, eq=False):
     `plain` is set if requests for other names may skip the handler: see `first_reads.py`.
     """
 
-    source: Entry[object] | Moment
+    source: Entry[Any] | Moment
     mode: Mode | Literal["rights"] | None
     plain: tuple[Request, Route, PlainRead] | None = None
 
@@ -92,7 +90,7 @@ class CachedResponse:
 
     def __init__(
         self,
-        source: Entry[object] | Moment,
+        source: Entry[Any] | Moment,
         mode: Mode | Literal["rights"] | None,
         head: FixedHead,
         body: bytes,

@@ -6,8 +6,6 @@ receives the whole request in one read, with the same header block and a key tha
 are parsed.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

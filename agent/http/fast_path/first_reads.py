@@ -7,13 +7,12 @@ This module responds only with a small, current and complete result. In any othe
 normal path together with the read that it has begun, so that no request reads twice or waits twice.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from rostra.agent.cluster.caching.entries import Entry
 from rostra.agent.cluster.caching.read_batches import Reading
@@ -165,7 +164,7 @@ class FirstReads:
             if read in self._waiting:
                 self._hand_over(read)
 
-    def _render(self, read: _Read, entry: Entry[object]) -> CachedResponse | None:
+    def _render(self, read: _Read, entry: Entry[Any]) -> CachedResponse | None:
         """Return the response, or None if it is large or needs other headers than those of its form."""
         form = read.form
         plain = form.plain
@@ -182,7 +181,7 @@ class FirstReads:
         head = form.head if rendered.count else form.head_if_empty
         return CachedResponse(entry, form.mode, head, body, len(read.request), entry.index)
 
-    def _respond(self, read: _Read, response: CachedResponse, entry: Entry[object], barrier: Barrier) -> None:
+    def _respond(self, read: _Read, response: CachedResponse, entry: Entry[Any], barrier: Barrier) -> None:
         form = read.form
         del self._waiting[read]
         read.connection.fast_path_respond(response.encode(current_headers(barrier)), response.keep_alive)

@@ -4,8 +4,6 @@ Many clients get the same body, so compressed bodies are cached, up to a size li
 thread. The response cache of `agent/http/fast_path/fast_reads.py` stores a response after compression.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 

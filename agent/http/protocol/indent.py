@@ -4,8 +4,6 @@ The JSON is not parsed; only the white space between its tokens is changed. A pa
 body, and so block the event loop even from another thread.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

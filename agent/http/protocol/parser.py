@@ -5,8 +5,6 @@ caller. It feeds llhttp in pieces that end wherever a head or a body may end, so
 request, and the caller always knows whether the next byte begins one.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

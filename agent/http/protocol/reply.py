@@ -1,7 +1,5 @@
 """Writes responses: small ones at once, and large ones in slices so that none blocks the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

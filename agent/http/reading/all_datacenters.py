@@ -5,8 +5,6 @@ a site. Its high bits are the sum of those indexes, and its low bits are a hash.
 missing, so a blocking query waits while the index *equals* the given one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Awaitable, Callable, Sequence

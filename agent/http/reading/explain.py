@@ -7,8 +7,6 @@
 The explanation is computed with the same rules and filters as the normal response, so the two always agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from rostra.agent.cluster.caching.row_set import Rendering

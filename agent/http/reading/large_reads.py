@@ -4,8 +4,6 @@ A request takes a slot when its result turns out to be large, and keeps it until
 Small reads, writes and waiting blocking queries have none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The response headers that say how current and how complete the result of a read is."""
 
-from __future__ import annotations
-
 import math
 
 from rostra.acl.authorizer import EVERYTHING

@@ -1,7 +1,5 @@
 """Parses the parameters that reads share: the consistency mode, blocking, caching and `?filter`."""
 
-from __future__ import annotations
-
 import math
 import re
 

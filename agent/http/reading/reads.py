@@ -5,11 +5,10 @@ the watches of a blocking query, and whether the response may be sent again. The
 for one request, so a handler that reads must have no side effects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -105,7 +104,7 @@ class Reads:
         """Record that the body also depends on the time, or on state that no query reads."""
         self.has_untracked_input = True
 
-    async def rows(self, query: Query[object], *, mode: Mode | None = None, may_cache: bool = False) -> RowSet[object]:
+    async def rows(self, query: Query[object], *, mode: Mode | None = None, may_cache: bool = False) -> RowSet[Any]:
         """Run `query` with the caller's token. `mode` overrides the request's consistency mode. Raises RostraError.
 
         `?cached` without an index gets the rows of a watch, which may change at any `await`. Watches advance
@@ -115,7 +114,7 @@ class Reads:
         result = await self._read(self.source.adapt(query), "cached input" if may_cache else "input", options)
         return result.rows
 
-    async def last_watched_rows(self, query: Query[object]) -> RowSet[object] | None:
+    async def last_watched_rows(self, query: Query[object]) -> RowSet[Any] | None:
         """Return the rows that the watch of a blocking query has received, or None. Call it after a failed read."""
         read = self.begin_read(self.source, query, "fallback")
         watch = await self.choose_watch(read)
@@ -125,7 +124,7 @@ class Reads:
         self.dependencies.append(read)
         return read.result.rows
 
-    async def all(self, *queries: Query[object]) -> list[RowSet[object]]:
+    async def all(self, *queries: Query[object]) -> list[RowSet[Any]]:
         """Run the queries concurrently; see `rows`."""
         return await asyncio.gather(*map(self.rows, queries))
 
@@ -240,7 +239,7 @@ class Reads:
             read.note_watch(self.request.token)
         return read
 
-    async def choose_watch(self, read: Dependency) -> Live[object] | None:
+    async def choose_watch(self, read: Dependency) -> Live[Any] | None:
         """Return the watch that supplies the rows of `read`, or None to fetch them."""
         return await choose_watch(read, self.dependencies, self._stage, self.request.token, self.options)
 

@@ -4,8 +4,6 @@ A read never fails and waits only briefly. A datacenter whose link is down is sk
 before the link is known to be down delays only the first requests, and is then skipped until it responds again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from weakref import WeakSet

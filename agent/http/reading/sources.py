@@ -4,13 +4,11 @@
 - `choose_watch` decides for each query: the rows of a watch, or a fetch through the source's cache.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Literal
+from typing import Any, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -58,7 +56,7 @@ Role = Literal[
 class Result(Struct, eq=False):
     """The rows of one query. `age_s` is not 0 if they are only the last known ones."""
 
-    rows: RowSet[object]
+    rows: RowSet[Any]
     index: int
     barrier: Barrier
     age_s: float = 0.0
@@ -72,7 +70,7 @@ class Dependency(Struct, eq=False):
     query: Query[object]
     role: Role
     result: Result | None = None
-    watch: Live[object] | None = None
+    watch: Live[Any] | None = None
     version: int = 0
     epoch: int = 0
     problem: str = ""  # why the result of an optional read is missing or old
@@ -85,7 +83,7 @@ class Dependency(Struct, eq=False):
             self.version = self.watch.version
             self.epoch = self.watch.epoch
 
-    def agrees_with(self, watch: Live[object]) -> bool:
+    def agrees_with(self, watch: Live[Any]) -> bool:
         """Return whether the result and the watch are both current, or both not."""
         return watch.is_current == (self.result is not None and not self.result.age_s)
 
@@ -129,7 +127,7 @@ class Source:
         """Wait until the responding server is as current as `mode` requires, and return its leader status."""
         return await self.results.servers.barrier(mode)
 
-    async def read(self, query: Query[object], token: str, options: ReadOptions, watch: Live[object] | None) -> Result:
+    async def read(self, query: Query[object], token: str, options: ReadOptions, watch: Live[Any] | None) -> Result:
         """Return the rows of `watch`, or fetch them from a server if it is None. Raises RostraError."""
         if watch is not None:
             return Result(watch, watch.index, self.results.last_barrier, watch.age_s, is_from_watch=True)
@@ -157,7 +155,7 @@ class RemoteSite(Source):
         _, barrier = await self.results.fetch_with_barrier(SessionInfo(""), mode=mode)  # empty, and public
         return barrier
 
-    async def read(self, query: Query[object], token: str, options: ReadOptions, watch: Live[object] | None) -> Result:
+    async def read(self, query: Query[object], token: str, options: ReadOptions, watch: Live[Any] | None) -> Result:
         if options.cached and options.age_s_max == math.inf:
             options = replace(options, mode="stale")  # so that a miss gets the last known result in an outage
         result = await super().read(query, token, options, watch)
@@ -179,7 +177,7 @@ class Peer(Source):
     def label(self, view: Rendering) -> Rendering:
         return with_peer_name(view, self._peer)
 
-    async def read(self, query: Query[object], token: str, options: ReadOptions, watch: Live[object] | None) -> Result:
+    async def read(self, query: Query[object], token: str, options: ReadOptions, watch: Live[Any] | None) -> Result:
         if not isinstance(query, PeerQuery):  # peers export no such rows, so the local result only supplies an index
             result = await super().read(query, token, options, watch)
             result.rows = RowSet()
@@ -219,7 +217,7 @@ class StoredSource(Source):
             raise unavailable("the stored state is older than ?max_stale")
         return answer, age_s
 
-    async def read(self, query: Query[object], token: str, options: ReadOptions, watch: Live[object] | None) -> Result:
+    async def read(self, query: Query[object], token: str, options: ReadOptions, watch: Live[Any] | None) -> Result:
         self.answer, age_s = self.look_up(query)
         self._request.is_stored = True
         rows = self.answer.rows
@@ -268,7 +266,7 @@ def source_named(home: Agent, name: str) -> Source | None:
 
 async def choose_watch(
     read: Dependency, before: Sequence[Dependency], stage: Stage, token: str, options: ReadOptions
-) -> Live[object] | None:
+) -> Live[Any] | None:
     """Return the watch that supplies the rows of `read`, or None to fetch them. `before` has the run's other reads.
 
     Watches advance independently, so the rows of a watch are mixed with others only if the read's role allows it.
@@ -309,7 +307,7 @@ async def reuse_earlier(read: Dependency, stage: Stage, token: str, options: Rea
 
 async def _watch_of_blocking_query(
     read: Dependency, stage: Stage, token: str, options: ReadOptions
-) -> Live[object] | None:
+) -> Live[Any] | None:
     """Return the watch that supplies the rows of a blocking query's only read, or None to fetch them."""
     if stage.earlier:
         return read.watch
@@ -337,7 +335,7 @@ async def _listing_may_wait(read: Dependency, prefix: str, token: str, options: 
     return True
 
 
-async def _trusted_remote_watch(read: Dependency, token: str, options: ReadOptions) -> Live[object] | None:
+async def _trusted_remote_watch(read: Dependency, token: str, options: ReadOptions) -> Live[Any] | None:
     """Return the watch that spares a client which already follows the result a trip across the link, or None."""
     if options.mode == "consistent" or options.index <= 1:
         return None

@@ -5,8 +5,6 @@ handler's exceptions to statuses. A blocking query ends when its client disconne
 Unix sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -9,8 +9,6 @@ is needed, so a connection that carries only such requests has none.
 If the client disconnects, the task is cancelled. A client that only closes its sending side still gets its responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import socket
@@ -387,7 +385,7 @@ class Connection(asyncio.Protocol):
             async with asyncio.timeout(LINGER_S):
                 while await self.read_body_piece():
                     pass
-        except (TimeoutError, MalformedRequest):
+        except TimeoutError, MalformedRequest:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """Requires a token from foreign web pages, because a request on loopback need not be one that the user has chosen."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rostra.agent.context import Agent

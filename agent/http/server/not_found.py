@@ -1,7 +1,5 @@
 """Responses for requests that match no handler: redirects, 405 and 404."""
 
-from __future__ import annotations
-
 import posixpath
 from urllib.parse import quote
 

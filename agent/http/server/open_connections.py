@@ -1,7 +1,5 @@
 """The open HTTP connections: limits their number for each client, and closes stalled ones."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 from collections.abc import Container, Iterable

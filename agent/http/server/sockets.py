@@ -1,7 +1,5 @@
 """Opens the listening sockets of the HTTP API. The agent imports this module before any large one."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

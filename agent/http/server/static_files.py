@@ -4,8 +4,6 @@ The first request loads all files into a dictionary. A request's path is used on
 never reaches the file system.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import hashlib

@@ -6,8 +6,6 @@ into one, which RBAC's header matcher then sees. It also tests each single value
 metadata for the RBAC rules to read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cache
 from hashlib import blake2b

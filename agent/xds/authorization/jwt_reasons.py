@@ -5,8 +5,6 @@ policy is the reason. Envoy tries policies in alphabetical order, so the names s
 A reason has no text from the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 from urllib.parse import quote

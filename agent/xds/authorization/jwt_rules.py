@@ -1,7 +1,5 @@
 """Compile JWT requirements to RBAC rules on the metadata of the JWT filter. They must agree with `acl/claims.py`."""
 
-from __future__ import annotations
-
 from rostra.acl.claims import NOT_IN_PREFLIGHT, PREFLIGHT_HEADERS, literal, text_of
 from rostra.agent.xds.authorization.rules import all_of, any_of, metadata, negated
 from rostra.mesh.fields import Json

@@ -4,8 +4,6 @@ RBAC sees only headers, and neither a chunked body nor one of HTTP/2 shows in th
 for the body of a request that looks like a preflight, and states its length, which `jwt_rules.IS_PREFLIGHT` tests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from rostra.agent.xds.shapes import extension, typed

@@ -11,8 +11,6 @@ Without linked sites, a principal is the end of a SPIFFE ID, because the handsha
 linked sites, each principal also names its trust domain, and any other trust domain is denied.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from itertools import groupby

@@ -1,7 +1,5 @@
 """The building blocks of rules for Envoy's RBAC filter."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from rostra.mesh.fields import Json

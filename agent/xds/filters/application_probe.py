@@ -3,8 +3,6 @@
 Envoy selects a filter chain before the handshake, so the probe is a Lua matcher in the `filter_chain_matcher`.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from functools import cache

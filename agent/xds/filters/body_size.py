@@ -4,8 +4,6 @@ That filter has no settings for a route, and Envoy has it only since 1.40. So a 
 which each route names the filter to run. An older Envoy rejects only such a route, which `rejected_parts.py` closes.
 """
 
-from __future__ import annotations
-
 from rostra.agent.xds.filters.predicates import has_header, if_any, lacks_header
 from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import extension, typed

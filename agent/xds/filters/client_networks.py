@@ -4,8 +4,6 @@ Both compare Envoy's *remote address*: the peer of the connection, the source in
 address that trusted hops have put into `x-forwarded-for`. A change of the lists drains no connection.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from functools import lru_cache

@@ -4,8 +4,6 @@ Envoy flushes the compressor after each piece of a body, so no streamed response
 alone that has a `Content-Encoding` or `Cache-Control: no-transform`.
 """
 
-from __future__ import annotations
-
 from rostra.agent.xds.filters.predicates import has_header, if_any, lacks_header
 from rostra.agent.xds.shapes import extension, typed
 from rostra.mesh.fields import Json

@@ -4,8 +4,6 @@ A preflight has neither the method nor the headers of the request that it announ
 for preflights. Envoy's CORS filter responds to all of them, but runs only for a route that names a cluster.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

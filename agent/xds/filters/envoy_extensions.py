@@ -3,8 +3,6 @@
 If an extension that protects cannot be compiled, its filter chains close every connection.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

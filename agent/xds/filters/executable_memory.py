@@ -4,8 +4,6 @@
 do not report that as an error: they crash Envoy. So Lua is only interpreted there, and Wasm is refused.
 """
 
-from __future__ import annotations
-
 import base64
 import mmap
 import re

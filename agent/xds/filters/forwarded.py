@@ -5,8 +5,6 @@ Envoy always sends `x-forwarded-proto`, and many frameworks then assume that sch
 listener's port is not the client's.
 """
 
-from __future__ import annotations
-
 from rostra.agent.xds.shapes import LISTENERS, ROUTES, Compiled, extension, header, regex
 from rostra.mesh.fields import Json
 

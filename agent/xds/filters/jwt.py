@@ -7,8 +7,6 @@ The filter is delivered apart from its listener (ECDS), so that changing it clos
 only on the providers, and each route selects one of its requirements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import product
 from typing import NamedTuple

@@ -5,8 +5,6 @@ A remote key set is compiled so that Envoy can fetch it. For its own Envoys, the
 `insert_keys`.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import ssl

@@ -3,8 +3,6 @@
 These routes do not authorize anything. The JWT filter verifies the tokens of every request, and rbac.py decides.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decide whether Envoy can load a jwt-provider's keys, CAs and URI. No error message quotes a key."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re
@@ -71,7 +69,7 @@ def has_certificates(text: str, *, is_encoded: bool = False) -> bool:
         data = base64.urlsafe_b64decode(text + "==") if is_encoded else text.encode()
         pem = re.sub(rb"[\x80-\xff]", b"?", data).decode()
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
-    except (ValueError, ssl.SSLError):
+    except ValueError, ssl.SSLError:
         return False
     return True
 
@@ -85,7 +83,7 @@ def _keys_in(encoded: str) -> list[dict[str, str]]:
             for key in signing_keys(keys)
             if isinstance(key, dict)
         ]
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         return []
 
 
@@ -129,7 +127,7 @@ def _is_on_curve(key: dict[str, str], name: str) -> bool:
     try:
         point = b"\4" + _number(key, "x").to_bytes(size) + _number(key, "y").to_bytes(size)
         ec.EllipticCurvePublicKey.from_encoded_point(curve, point)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return False
     return True
 

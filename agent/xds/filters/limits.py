@@ -6,8 +6,6 @@ header, so that the fault expires on time even while the agent is down. Envoy re
 the request.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from datetime import datetime

@@ -4,8 +4,6 @@ Such a connection keeps its filters while it drains, but its routes are still up
 marks each of its connections, and the routes respond with 503 on a connection without the mark.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.agent.xds.protections import protective

@@ -18,8 +18,6 @@ also through an upgrade of the agent, so keys may be added but not changed.
     from, to                 inbound TCP: the addresses of the dialed socket, which is reset with the accepted one
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """The conditions with which a matcher runs or skips an HTTP filter."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from rostra.mesh.fields import Json

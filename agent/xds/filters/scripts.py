@@ -4,8 +4,6 @@ If a script in a listener does not load, Envoy rejects the listener, and with it
 catches that error. To learn of the error, the agent also sends the script in an unused cluster, which Envoy rejects.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import blake2b
 

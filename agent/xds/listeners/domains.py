@@ -5,8 +5,6 @@ port. A host with a port therefore cannot be a virtual host of its own. It becom
 virtual host of its domain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 

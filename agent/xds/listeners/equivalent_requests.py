@@ -4,8 +4,6 @@ A service may take `/ADMIN` for `/admin`, or HEAD for GET (`acl/equivalents.py`)
 later rule, and needs the JWT of the earlier one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.acl.equivalents import denied_methods, is_denied_path

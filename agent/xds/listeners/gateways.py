@@ -1,7 +1,5 @@
 """Compile the listeners of ingress and API gateways, which route requests as a sidecar routes its upstreams."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
 from itertools import groupby

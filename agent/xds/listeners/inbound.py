@@ -1,7 +1,5 @@
 """Compile the inbound filter chain of a sidecar's service, and of each service behind a terminating gateway."""
 
-from __future__ import annotations
-
 from rostra.agent.xds import defaults, invalid_matches, shapes, tls
 from rostra.agent.xds.authorization import jwt_reasons, rbac
 from rostra.agent.xds.authorization.rules import FILTER, RULE

@@ -5,8 +5,6 @@ among them, because changing it drains no connection, whereas changing a chain's
 the names that select no chain as `no_filter_chain_match`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from ipaddress import ip_network

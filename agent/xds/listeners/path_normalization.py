@@ -7,8 +7,6 @@ its ambiguous paths (rbac.py), and `at_gateway` adds a route that refuses them. 
 protective only for extensions and the mesh entry: if Envoy rejects the new listener, the previous one may serve on.
 """
 
-from __future__ import annotations
-
 from rostra.agent.xds.protections import protective
 from rostra.agent.xds.shapes import regex
 from rostra.agent.xds.traffic import Inbound

@@ -3,8 +3,6 @@
 If `/v1/` is rewritten to `/`, then `/v1/admin` is a *source* of `/admin`, and needs the same protection.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

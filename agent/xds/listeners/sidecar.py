@@ -1,7 +1,5 @@
 """Compile a sidecar's listeners: the public one, exposed paths, one per upstream, and the transparent proxy's."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Compile the listeners of a terminating gateway, which enforces intentions as a sidecar's public listener does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.agent.xds import defaults, shapes, tls

@@ -15,8 +15,6 @@ running while its agent is upgraded, so the agent may read lines in an older for
 new value of `kind`. With linked sites, handshakes have other keys: see `of_handshakes`.
 """
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 from rostra.acl.intention import qualified

@@ -5,8 +5,6 @@ sampling itself, so a request that is not sampled costs the agent nothing. The t
 because changing a route, unlike changing a listener, closes no connection.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.resources import files
 

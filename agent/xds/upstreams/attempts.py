@@ -8,8 +8,6 @@ The number of attempts is part of the listener, and changing it drains connectio
 endpoints. ADR 51 has the reasons and the price.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from rostra.agent.xds.shapes import Own, duration

@@ -5,8 +5,6 @@ site are priorities of one cluster. An aggregate cluster is used only if the tar
 settings of their own: across sites, and behind one terminating gateway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import chain, groupby, islice, zip_longest

@@ -5,8 +5,6 @@ connection. So the filter chain counts them. A filter chain must not change with
 sites, so it has the filter whenever the upstream's attempts can span several routes.
 """
 
-from __future__ import annotations
-
 from rostra.agent.xds.observability import flows
 from rostra.agent.xds.shapes import Compiled, extension
 from rostra.agent.xds.traffic import Outbound

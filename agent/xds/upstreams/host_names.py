@@ -6,8 +6,6 @@ hand resolves all names itself, because it may be in a container with other name
 address of a listener, so the agent does that for all of them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

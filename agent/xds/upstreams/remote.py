@@ -4,8 +4,6 @@ A whole site can vanish without a reset. Its connections must then fail soon, it
 requests that waited for it must be retried at the same time. Chains in one datacenter use only `KEEPALIVE`.
 """
 
-from __future__ import annotations
-
 import socket
 
 from rostra.agent.xds.shapes import duration

@@ -11,8 +11,6 @@ Running the script for every request would cost a fifth of the throughput. It th
 response of the destination's proxy that will cause one.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.resources import files
 

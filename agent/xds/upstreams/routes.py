@@ -5,8 +5,6 @@ it also repeats a request with a safe method once after a lost connection: see `
 unless an entry sets one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Find the instances to which `CloseStaleConnections` applies on each of Envoy's filter chains."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from ipaddress import ip_address
 

@@ -4,8 +4,6 @@ A process keeps four integers in the mapped file `$ROSTRA_COST_DIR/PID`: its cal
 request to start counting, and its acknowledgment. Timers and all that they wake are not counted.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

@@ -1,7 +1,5 @@
 """`rostra operator cluster-ca`: rotates the CA of the node certificates, and shows which nodes a rotation waits for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.cli.api import path

@@ -1,7 +1,5 @@
 """`rostra force-leave`: marks a failed node as left."""
 
-from __future__ import annotations
-
 from rostra.cli.api import path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing

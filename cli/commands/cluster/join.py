@@ -1,7 +1,5 @@
 """`rostra join`: joins a running agent to a cluster, and shows the outcome of a node's join attempts."""
 
-from __future__ import annotations
-
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing

@@ -1,7 +1,5 @@
 """`rostra link`: makes, shows and removes the links to other datacenters."""
 
-from __future__ import annotations
-
 import json
 
 from rostra.cli.api import Json, path

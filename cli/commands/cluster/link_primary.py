@@ -1,7 +1,5 @@
 """`rostra link promote|follow|block|unblock|overrides`: operating a datacenter that has lost its primary."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.cli.api import path

@@ -1,7 +1,5 @@
 """`rostra members`: lists the cluster's nodes as the agent sees them."""
 
-from __future__ import annotations
-
 import re
 import time
 

@@ -1,7 +1,5 @@
 """`rostra operator`: Raft peers, autopilot, the health guard, feature levels, node keys and usage."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any

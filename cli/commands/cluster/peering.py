@@ -1,7 +1,5 @@
 """`rostra peering`: makes, shows and deletes peerings with other clusters."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -4,8 +4,6 @@ The implementation is in `server/recovery/`: disk.py reads and writes the direct
 the recovery, and report.py formats the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """`rostra recover report|compare`: lists the denies and services that the clients have and a snapshot lacks."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -63,7 +61,7 @@ def compare(saved: Saved, files: Iterable[str]) -> Json:
                 silent.discard(report["Node"])
                 for finding in _findings(saved, report):
                     nodes[finding].add(str(report["Node"]))
-        except (KeyError, TypeError, ValueError, AttributeError):
+        except KeyError, TypeError, ValueError, AttributeError:
             raise Failed(f"{name} is not a client's report: create it with `rostra recover report`") from None
     if silent:
         nodes["Unknown", "clients without a report from `rostra recover report`"] = silent

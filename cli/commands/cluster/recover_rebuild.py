@@ -4,8 +4,6 @@ All checks run before any file is written. `server/backup/rebuild.py` builds the
 This module loads or creates the server's configuration, and makes sure that no server of the cluster is still running.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

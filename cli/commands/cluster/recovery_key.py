@@ -4,8 +4,6 @@ The CLI generates the key pair, and writes the key file to disk before it sends 
 cluster therefore never uses a recovery key whose private key was not saved.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from pathlib import Path

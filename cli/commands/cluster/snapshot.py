@@ -7,8 +7,6 @@ the row's fields in CamelCase; for KV entries, these match Consul's field names.
 strings and values, without the overhead of the file's encoding.
 """
 
-from __future__ import annotations
-
 import base64
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping

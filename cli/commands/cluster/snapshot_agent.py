@@ -4,8 +4,6 @@ The next save is scheduled from the newest file, so a restart causes no extra sn
 indefinitely. Files with other names are never touched.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ The file is read here, and the differences are sent as ordinary writes with chec
 authorized, audited and sent to the primary like any other write, and never replace a concurrent change.
 """
 
-from __future__ import annotations
-
 import base64
 import difflib
 import json

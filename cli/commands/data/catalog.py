@@ -1,7 +1,5 @@
 """`rostra catalog datacenters|nodes|services`: what is registered in the cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.cli.api import Query, path

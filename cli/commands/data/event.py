@@ -1,7 +1,5 @@
 """`rostra event`: fires a user event, which watchers receive from `/v1/event/list`."""
 
-from __future__ import annotations
-
 import json
 
 from rostra.cli.api import path

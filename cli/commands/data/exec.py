@@ -4,8 +4,6 @@ A user event notifies the nodes of the job. The job and its results are stored i
 `jobs/remote_job.py`).
 """
 
-from __future__ import annotations
-
 import binascii
 import json
 import math

@@ -1,7 +1,5 @@
 """`rostra kv get|put|delete|export|import`: the key-value store."""
 
-from __future__ import annotations
-
 import binascii
 import re
 from collections.abc import Mapping
@@ -157,7 +155,7 @@ def _checked(entries: object) -> list[tuple[str, int, bytes]]:
             flags = entry.get("flags") or 0
             if not key or type(key) not in (str, int):
                 raise ValueError
-        except (AttributeError, KeyError, TypeError, ValueError):
+        except AttributeError, KeyError, TypeError, ValueError:
             raise Failed(f"Cannot import data: entry {i} needs a key, flags and a value in base64") from None
         if not re.fullmatch(r"[0-9]{1,20}(\.0)?", str(flags)) or int(flags := str(flags).removesuffix(".0")) >= 1 << 64:
             raise Failed(f"Cannot import data: entry {i}: flags must be a whole number from 0 to {(1 << 64) - 1}")

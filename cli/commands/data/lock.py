@@ -4,8 +4,6 @@ A keeper process runs the program (`cli/jobs/keeper.py`), and ends it unless a t
 the lock (`cli/jobs/lock_monitor.py`). The lock is released only after all of the program's processes have exited.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import threading

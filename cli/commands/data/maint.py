@@ -1,7 +1,5 @@
 """`rostra maint`: sets maintenance mode, which removes a node or service from health queries and DNS."""
 
-from __future__ import annotations
-
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.local_agent import SOCKET_FLAG, as_root

@@ -1,7 +1,5 @@
 """`rostra query`: manages and executes prepared queries."""
 
-from __future__ import annotations
-
 import json
 
 from rostra.cli.api import path

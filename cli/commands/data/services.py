@@ -1,7 +1,5 @@
 """`rostra services`: registers and deregisters an agent's services, and shares services with peers."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

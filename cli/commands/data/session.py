@@ -1,7 +1,5 @@
 """`rostra session`: manages the sessions that hold locks."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

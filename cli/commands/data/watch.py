@@ -1,7 +1,5 @@
 """`rostra watch`: prints the current data of a watch, or runs a program on each change."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from contextlib import suppress

@@ -4,8 +4,6 @@ On every Tab, the shell runs `rostra completion words LINE` to get the candidate
 no list of commands of their own.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """`rostra openapi`: prints the OpenAPI description that is installed with this version."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import rostra

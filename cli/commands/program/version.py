@@ -1,7 +1,5 @@
 """`rostra version`: prints the version of Rostra, and of the Consul API that it serves."""
 
-from __future__ import annotations
-
 import rostra
 from rostra.cli.command import FORMAT, Call, Command
 from rostra.cli.output import as_json, say

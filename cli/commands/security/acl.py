@@ -1,7 +1,5 @@
 """`rostra acl`: manages policies, roles and tokens with Consul's flags, and explains a token's permissions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress

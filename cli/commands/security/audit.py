@@ -1,7 +1,5 @@
 """`rostra audit`: searches, exports and verifies the audit log."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

@@ -2,8 +2,6 @@
 resulting tokens get.
 """
 
-from __future__ import annotations
-
 import binascii
 import json
 

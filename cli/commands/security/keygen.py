@@ -1,7 +1,5 @@
 """`rostra keygen`: a new cluster secret, for -encrypt."""
 
-from __future__ import annotations
-
 import binascii
 import os
 

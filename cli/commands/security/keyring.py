@@ -1,7 +1,5 @@
 """`rostra keyring`: Consul's command for gossip keys, kept for compatibility. Rostra has no gossip."""
 
-from __future__ import annotations
-
 from rostra.cli.api import ApiError, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed

@@ -1,7 +1,5 @@
 """`rostra login`: obtains an ACL token with a JWT, or with an OIDC login in the browser."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import time

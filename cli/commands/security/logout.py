@@ -1,7 +1,5 @@
 """`rostra logout`: deletes the ACL token in use, which must have been created by a login."""
 
-from __future__ import annotations
-
 from rostra.cli.api import path
 from rostra.cli.command import Call, Command
 from rostra.cli.errors import failing

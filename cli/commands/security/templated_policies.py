@@ -1,7 +1,5 @@
 """Files of templated policies, for `-templated-policy-file`: `TemplatedPolicy "builtin/service" { Name = "web" }`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

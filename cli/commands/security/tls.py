@@ -4,8 +4,6 @@ Traffic between nodes does not need these certificates. `seal` encrypts a secret
 on that node, so that whoever delivers the secret cannot read it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import TYPE_CHECKING, Any
@@ -76,7 +74,7 @@ def _create_cert(call: Call) -> None:
     try:
         ca = x509.load_pem_x509_certificate(_pem(ca_file, _NO_CA))
         ca_key: Any = load_pem_private_key(_pem(key_file, _NO_CA), None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise Failed(f"{ca_file} and {key_file} must be a certificate and its key as PEM, without a password") from None
     if ca.public_key() != ca_key.public_key():
         raise Failed(f"{key_file} is not the key of {ca_file}")
@@ -164,7 +162,7 @@ def _seal(call: Call) -> None:
     try:
         key = x509.load_pem_x509_certificate(_pem(call["for"])).public_key()
         say(_suite().encrypt(secret, key, info=_SEALED).hex())
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise Failed("-for is not a node certificate: give tls/issued.pem from the node's data directory") from None
 
 
@@ -182,7 +180,7 @@ def _unseal(call: Call) -> None:
     try:
         key = load_pem_private_key(_pem(call["key"]), None)
         write_durably(Path(call.args[0]), _suite().decrypt(bytes.fromhex(sealed), key, info=_SEALED))
-    except (ValueError, TypeError, InvalidTag):
+    except ValueError, TypeError, InvalidTag:
         raise Failed(f"{call['key']} cannot decrypt the input: it was sealed for another node, or is damaged") from None
     except OSError as e:
         raise Failed(f"{call.args[0]}: {e.strerror}") from None

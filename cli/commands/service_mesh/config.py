@@ -1,7 +1,5 @@
 """`rostra config`: manages configuration entries singly, as in Consul, or applies many files in one transaction."""
 
-from __future__ import annotations
-
 import difflib
 import hashlib
 import json

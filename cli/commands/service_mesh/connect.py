@@ -1,7 +1,5 @@
 """`rostra connect`: the commands that manage the mesh CA, expose services and start proxies."""
 
-from __future__ import annotations
-
 from rostra.cli.api import Json, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.commands.service_mesh import envoy, mesh_ca, redirect

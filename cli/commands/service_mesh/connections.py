@@ -1,7 +1,5 @@
 """`rostra connections list|kill`: lists and closes connections of the proxies, by source and destination."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.cli.api import path

@@ -1,7 +1,5 @@
 """`rostra connect envoy`: executes Envoy for one proxy, or prints its bootstrap. The flags are Consul's."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

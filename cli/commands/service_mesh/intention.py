@@ -5,8 +5,6 @@ lacks that endpoint and treats "exact" as an ID. With such an agent, the command
 intentions, and then addresses it by ID.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`rostra intention explain|lint|plan`: explains a decision, and checks or previews files of intentions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

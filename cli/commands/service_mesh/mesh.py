@@ -4,8 +4,6 @@ The command reads the state of each step from the agent, and then sends real tra
 `mesh_gateway.py`). The steps across a link are in `mesh_sites.py`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

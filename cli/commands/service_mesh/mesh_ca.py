@@ -1,7 +1,5 @@
 """`rostra connect ca`: configures the mesh CA, rotates its root, and shows which nodes a rotation waits for."""
 
-from __future__ import annotations
-
 from rostra.cli.api import path
 from rostra.cli.api_types import CaStatus
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag, Run

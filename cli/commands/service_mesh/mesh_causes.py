@@ -1,7 +1,5 @@
 """Add what this host knows to the result of test traffic: a limit that was reached, or a malformed response."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

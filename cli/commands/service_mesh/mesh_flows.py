@@ -3,8 +3,6 @@
 These commands report from the flow log, the record of the traffic that proxies have seen between services.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 The requests are derived from the listeners, routes and clusters that the gateway's Envoy has received.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 

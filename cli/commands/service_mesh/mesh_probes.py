@@ -5,8 +5,6 @@ The CLI connects only to listeners on this host. If the agent runs the proxy, a 
 listener. A test sends no credentials, no content and no data on a plain TCP connection, and follows no redirect.
 """
 
-from __future__ import annotations
-
 import re
 import select
 import socket
@@ -90,7 +88,7 @@ def is_on_this_host(agent_address: str) -> bool:
         return True
     try:
         return any(_is_local(str(at[0])) for *_, at in socket.getaddrinfo(urlsplit(agent_address).hostname, None))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
@@ -310,7 +308,7 @@ def _call(name: str, connection: socket.socket, at: Listener, request: Request, 
                 response.read1(1)
             except TimeoutError:
                 pass
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 return Result(FAIL, name, f"GET {request.path} returned {status}, but its body is cut off", fix)
     else:
         headers = _over_http2(connection, at, request)
@@ -424,7 +422,7 @@ def _is_local(host: str) -> bool:
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.bind((host, 0))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return False
     return True
 

@@ -4,8 +4,6 @@ A broken target fails the check only if no failover target works. A federated da
 peer shares nothing but its exports, so the check names the command that continues there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 It needs neither the application nor the servers: it asks only for the agent's own state, and sends test traffic.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 import time
@@ -12,7 +10,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from rostra.cli.api import ApiError, Json, path
 from rostra.cli.command import Call, Command, Flag
@@ -34,8 +31,6 @@ _WORKING_PATH = re.compile(
     r"from the application$|: (JWT|Permissions\[\d+\]|no permission fits), so it did not reach"
     r"|from a proxy \((jwt_authn|ext_authz_denied|lua_response)"
 )
-
-T = TypeVar("T")
 
 
 def _wait(call: Call) -> None:
@@ -148,7 +143,7 @@ class _Waiter:
         return False
 
 
-def _in_background(work: Callable[[], T]) -> Future[T]:
+def _in_background[T](work: Callable[[], T]) -> Future[T]:
     """Run `work` in a thread that, unlike those of an executor, does not delay the command's exit."""
     future = Future[T]()
 

@@ -1,7 +1,5 @@
 """`rostra proxy status|config|clusters|routes|log-level`: inspects the state and configuration of a host's proxies."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import partial

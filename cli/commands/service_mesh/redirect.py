@@ -1,7 +1,5 @@
 """`rostra connect redirect-traffic`: installs the nftables rules that send connections to a transparent proxy."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ Splitters are written with check-and-set, so concurrent changes are detected. A 
 that a rollback restores.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -61,7 +59,7 @@ class _Splitter:
     def roll_back(self) -> None:
         try:
             before = dict(json.loads(self.entry["Meta"][_BEFORE]))
-        except (KeyError, ValueError, TypeError):
+        except KeyError, ValueError, TypeError:
             raise Failed(f"there is no shift of {self.service} to roll back") from None
         self.write([one | {"Weight": before.get(self.leg(one), 0)} for one in self.splits], None)
 

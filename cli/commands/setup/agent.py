@@ -1,7 +1,5 @@
 """`rostra agent`: starts the agent, which parses its own flags (`agent/config/`)."""
 
-from __future__ import annotations
-
 from rostra.cli.command import Command
 
 _ABOUT = "Run the agent of this host until it is interrupted. With -server or -dev, also run a server."

@@ -5,8 +5,6 @@ is written until the agent has responded. If applications cannot resolve a name 
 previous configuration file is restored.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

@@ -4,8 +4,6 @@ The command writes one configuration file and initializes the data directory. To
 first tokens are created. Run the command as the user who will run the agent.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -15,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Command, Flag
@@ -30,7 +28,6 @@ from rostra.wire.values.shell import shell_words
 if TYPE_CHECKING:
     from rostra.agent.config import Config
 
-T = TypeVar("T")
 Process = subprocess.Popen[bytes]
 
 FILE_NAME = "rostra.hcl"
@@ -298,7 +295,7 @@ def _spawn(file: Path, log: Path | None, *flags: str, detached: bool = False) ->
         return subprocess.Popen(program, stdout=out, stderr=out, stdin=subprocess.DEVNULL, start_new_session=detached)
 
 
-def _retry(agent: Process, request: Callable[[], T]) -> T:
+def _retry[T](agent: Process, request: Callable[[], T]) -> T:
     """Repeat a request until it succeeds. Raises Failed if the agent exits, or after `READY_S` seconds."""
     deadline = time.monotonic() + READY_S
     while True:

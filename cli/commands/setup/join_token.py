@@ -1,7 +1,5 @@
 """`rostra join-token`: manages the tokens that admit new nodes without a shared secret."""
 
-from __future__ import annotations
-
 import json
 
 from rostra.cli.api import path

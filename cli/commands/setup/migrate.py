@@ -1,7 +1,5 @@
 """`rostra migrate`: `cluster` and `agent` copy from a running Consul, `check` and `rehearse` change nothing."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -12,15 +10,7 @@ from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.migration.cluster.copier import Pass, Record, compare
 from rostra.cli.migration.cluster.migrate_live import LIVE_COMMANDS
 from rostra.cli.migration.cluster.migrate_survey import survey
-from rostra.cli.migration.cluster.resources import (
-    RESOURCES,
-    Keys,
-    Listed,
-    Resource,
-    Value,
-    check_sides,
-    left_behind,
-)
+from rostra.cli.migration.cluster.resources import RESOURCES, Keys, Resource, check_sides, left_behind
 from rostra.cli.migration.host.consul_agent import write
 from rostra.cli.migration.host.consul_registrations import register
 from rostra.cli.migration.host.migrate_front import HOST_COMMANDS
@@ -99,7 +89,7 @@ def _index_of(client: Client, route: str) -> int:
     return int(reply.headers.get("X-Consul-Index", 1))
 
 
-def _sync(
+def _sync[Listed, Value](
     resource: Resource[Listed, Value], copied: dict[str, str], call: Call, until: float, *, deletes: bool
 ) -> Pass:
     """Copy the objects of a resource that differ, then compare again, so that the report shows the actual state."""
@@ -113,7 +103,7 @@ def _sync(
     return now._replace(written=first.written, differ=differ)
 
 
-def _show(found: Mapping[Resource[Listed, Value], Pass], left: list[str]) -> None:
+def _show[Listed, Value](found: Mapping[Resource[Listed, Value], Pass], left: list[str]) -> None:
     table = [["", "in Consul", "written", "differ", "only here"]]
     for of, one in found.items():
         table.append([of.name, *map(str, (one.there, one.written, len(one.differ), len(one.only_here)))])

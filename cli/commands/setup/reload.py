@@ -1,7 +1,5 @@
 """`rostra reload`: makes the agent reload its configuration."""
 
-from __future__ import annotations
-
 from rostra.cli.api import path
 from rostra.cli.command import Call, Command
 from rostra.cli.errors import failing

@@ -1,7 +1,5 @@
 """`rostra server`: starts only the server process (service mode), with the agent's flags."""
 
-from __future__ import annotations
-
 from rostra.cli.command import Command
 from rostra.cli.commands.setup.agent import help_with_settings
 

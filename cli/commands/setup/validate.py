@@ -1,7 +1,5 @@
 """`rostra validate`: reads configuration files as the agent would, without starting one."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from rostra.cli.command import Call, Command, Flag

@@ -1,7 +1,5 @@
 """`rostra intention block|unblock|blocks`, and the host denies that other commands show."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial

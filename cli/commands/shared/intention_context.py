@@ -1,7 +1,5 @@
 """Reads from a cluster what decides a call besides its intention."""
 
-from __future__ import annotations
-
 from rostra.acl.intention import ANY, Origin
 from rostra.cli.api import Client, path
 from rostra.cli.errors import Failed

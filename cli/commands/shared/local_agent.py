@@ -1,7 +1,5 @@
 """Reach this host's agent through its files, which only root and the agent's user may read."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -89,7 +87,7 @@ def is_address_of(config: Config, url: str) -> bool:
     try:
         parts = urlsplit(url)
         return (parts.port or (443 if is_tls else 80)) == port and serves(hosts, parts.hostname or "")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

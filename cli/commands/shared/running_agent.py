@@ -1,7 +1,5 @@
 """Connects to the agent that runs on this host, which may be of an earlier release than this program."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import TYPE_CHECKING

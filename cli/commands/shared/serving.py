@@ -1,7 +1,5 @@
 """Ask the agent which instances serve in the mesh, and describe sidecars that refuse calls or serve wrongly."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 

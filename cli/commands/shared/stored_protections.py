@@ -1,7 +1,5 @@
 """Finds the stored configuration entries and policies with a protection that cannot work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
@@ -62,7 +60,7 @@ def weakened_policies(client: Client, config: Config) -> Iterator[str]:
         text = client.get(path("acl", "policy", listed["ID"]))["Rules"]
         try:
             lost = lost_restrictions(read_rules(parse_entries(text, "rules").entries))
-        except (BadRule, SyntaxProblem):
+        except BadRule, SyntaxProblem:
             continue
         if lost:
             yield f"the policy {listed['Name']} must be corrected with its next change, because {lost[0].text}"

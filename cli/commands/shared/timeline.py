@@ -1,7 +1,5 @@
 """`rostra history list` and `rostra health history`: print entries of the timeline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

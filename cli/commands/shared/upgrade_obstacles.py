@@ -4,8 +4,6 @@
 this module and of `wire/feature_level.py`, so neither may import anything else of Rostra.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 `rostra validate` and `rostra doctor` both print it. Any host reports its own changes, and a server also the cluster's.
 """
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The subcommands `history`, `diff`, `rollback` and `purge` of `kv`, `config`, `intention` and `acl policy`."""
 
-from __future__ import annotations
-
 import binascii
 import json
 import os

@@ -1,7 +1,5 @@
 """`rostra debug`: collects an agent's state, metrics and logs in one directory, for a bug report."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 The tests are in `agent/doctor/`. This module queries the agent over HTTP and prints the findings.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping, Sequence
@@ -243,7 +241,7 @@ def _confirms_dns_settings(config: Config, client: Client) -> bool:
             return False
         hosts = [urlsplit(address).hostname or "" for address in reported["DNSAddrs"]]
         return config.dns_port < 0 or all(serves(hosts, host) for host in config.dns_addrs)
-    except (Failed, KeyError, OSError, ValueError):
+    except Failed, KeyError, OSError, ValueError:
         return False
 
 

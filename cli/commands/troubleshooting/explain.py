@@ -1,7 +1,5 @@
 """`rostra explain service|dns`: shows why each instance is or is not returned to clients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.cli.api import path

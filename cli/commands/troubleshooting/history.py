@@ -1,7 +1,5 @@
 """`rostra history`: sets which keys have earlier versions and how many are kept, and reverses one write."""
 
-from __future__ import annotations
-
 from rostra.cli.api import Json
 from rostra.cli.command import ALL_KEYS, FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.timeline import LIST

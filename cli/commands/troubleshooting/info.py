@@ -1,7 +1,5 @@
 """`rostra info`: shows the agent's runtime stats."""
 
-from __future__ import annotations
-
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command
 from rostra.cli.errors import failing

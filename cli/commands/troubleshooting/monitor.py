@@ -1,7 +1,5 @@
 """`rostra monitor`: streams the agent's log."""
 
-from __future__ import annotations
-
 import math
 
 from rostra.cli.api import path

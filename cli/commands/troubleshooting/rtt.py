@@ -1,7 +1,5 @@
 """`rostra rtt`: estimates the round-trip time between two nodes from their network coordinates."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from rostra.cli.api import path

@@ -2,8 +2,6 @@
 line.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -94,7 +92,7 @@ def _traces(call: Call, prefix: str) -> list[tuple[str, list[_Span]]]:
                 for trace, span in _spans(json.loads(line)):
                     if trace.startswith(prefix):
                         found.setdefault(trace, set()).add(span)
-            except (ValueError, TypeError, LookupError, AttributeError, RecursionError, OverflowError):
+            except ValueError, TypeError, LookupError, AttributeError, RecursionError, OverflowError:
                 unread += 1
     except InputError as error:
         raise Failed(f"cannot read {error}") from None

@@ -4,8 +4,6 @@ Consul's commands query an Envoy's admin port. Rostra's query the agent, which k
 runs `rostra mesh check`, and `upstreams` lists the upstreams that can be checked.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Find the services whose names hash to the same virtual IP, for `rostra doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.cli.api import Client, path

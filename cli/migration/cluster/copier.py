@@ -1,7 +1,5 @@
 """Compares one kind of object in two clusters, and copies the differences. Both ways of migrating use it."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import time
@@ -9,11 +7,11 @@ from collections import defaultdict
 from collections.abc import Mapping
 from itertools import islice
 from pathlib import Path
-from typing import Generic, NamedTuple
+from typing import NamedTuple
 
 from rostra.cli.api import ApiError
 from rostra.cli.errors import Failed, failing_on_os_error
-from rostra.cli.migration.cluster.resources import Listed, Resource, Value, each, may_miss
+from rostra.cli.migration.cluster.resources import Resource, each, may_miss
 from rostra.cli.output import progress
 from rostra.runtime.parsing.inputs import read_json
 
@@ -33,7 +31,7 @@ class Pass(NamedTuple):
     only_here: list[str]
 
 
-class Lists(NamedTuple, Generic[Listed]):
+class Lists[Listed](NamedTuple):
     """The listed objects of both clusters, by name."""
 
     source: dict[str, Listed]
@@ -76,7 +74,7 @@ def digest(value: object) -> str:
     return hashlib.blake2b(json.dumps(value, sort_keys=True).encode(), digest_size=16).hexdigest()
 
 
-def lists_of(resource: Resource[Listed, Value]) -> Lists[Listed]:
+def lists_of[Listed, Value](resource: Resource[Listed, Value]) -> Lists[Listed]:
     try:
         source = resource.listed(resource.source)
     except ApiError as e:
@@ -86,7 +84,7 @@ def lists_of(resource: Resource[Listed, Value]) -> Lists[Listed]:
     return Lists(source, resource.listed(resource.target))
 
 
-def compare(
+def compare[Listed, Value](
     resource: Resource[Listed, Value],
     copied: dict[str, str],
     until: float,
@@ -147,7 +145,7 @@ def compare(
     return Pass(len(source), written + len(gone) - len(why), differ | why, sorted(only_in_target.difference(gone)))
 
 
-def _why_kept(
+def _why_kept[Listed, Value](
     resource: Resource[Listed, Value], gone: dict[str, Listed], copied: dict[str, str], *, deletes: bool
 ) -> dict[str, str]:
     """Return the objects that must stay in Rostra although Consul no longer lists them, each with the reason.

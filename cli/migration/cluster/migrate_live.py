@@ -3,8 +3,6 @@
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the objects of a Consul cluster that cannot be carried over, without a running Rostra."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

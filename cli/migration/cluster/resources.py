@@ -5,14 +5,12 @@ compared by their normalized values. A normalized value omits empty fields, and 
 assigns itself.
 """
 
-from __future__ import annotations
-
 import binascii
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import zip_longest
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from rostra.acl.auth_method import SECRETS, TYPES
 from rostra.acl.templates import NAMELESS
@@ -28,9 +26,6 @@ from rostra.mesh.unapplied import (
 from rostra.wire.conventions.copies import COPIED
 from rostra.wire.values.text import some_of
 
-Listed = TypeVar("Listed")  # an object as `listed` returns it
-Value = TypeVar("Value")  # its normalized value
-
 #: The limit on the operations of one transaction.
 BATCH = 64
 #: The limit on the values of one transaction, which must fit into its body as base64.
@@ -42,7 +37,7 @@ _OF_A_CLUSTER = ("CreateIndex", "ModifyIndex", "Hash")
 _LACKS_FEATURE = ("ACL support disabled", "invalid config entry kind", "must be enabled")
 
 
-class Resource(Generic[Listed, Value]):
+class Resource[Listed, Value]:
     """One kind of object to migrate: how to list, compare, write and delete it."""
 
     name = ""

@@ -5,8 +5,6 @@ read from those files, or else from the agent's DebugConfig, which a reload does
 over HTTP are read from the agent's data directory, which the root user can read.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Reads what a Consul agent's API hides or reports stale: its configuration files and its data directory."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

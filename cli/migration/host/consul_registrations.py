@@ -3,8 +3,6 @@
 In a configuration file they would come back at each reload, after their owner had removed them.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from rostra.cli.api import ApiError, Client, Json, path

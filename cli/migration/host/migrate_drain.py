@@ -5,8 +5,6 @@ send a write in the time that `ss --kill` takes to start. An open blocking query
 repeat theirs, and keep their locks.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import time

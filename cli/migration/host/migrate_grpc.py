@@ -3,8 +3,6 @@
 No Envoy may be connected meanwhile, because the two agents give its listeners and clusters different names.
 """
 
-from __future__ import annotations
-
 import time
 
 from rostra.cli.api import path

@@ -1,7 +1,5 @@
 """Plans the move of one host from Consul's agent to Rostra's, for `migrate agent`, `rehearse` and `retire`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The kernel translates a connection's destination only once, so Rostra's redirect does not apply after such a rule.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`rostra migrate keep-redirect`: the root process that restores the redirect after a firewall has removed it."""
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import os

@@ -1,7 +1,5 @@
 """`rostra migrate own-ports`: replaces the redirect of a fronted host. `agent/front/own_ports.py` does the rest."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

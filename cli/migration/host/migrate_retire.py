@@ -1,7 +1,5 @@
 """`rostra migrate retire`: the last step of a live migration on each host. An interrupted run can be repeated."""
 
-from __future__ import annotations
-
 import os
 
 from rostra.cli.api import Client, Json, path

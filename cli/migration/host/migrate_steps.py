@@ -1,7 +1,5 @@
 """The flags and requests that the host commands of a live migration share."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Responses are built from the fields of filters and request bodies. The replay of the releases checks them.
 """
 
-from __future__ import annotations
-
 from docs.generate.openapi.schemas import (
     ANY,
     BINARY,

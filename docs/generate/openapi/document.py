@@ -1,7 +1,5 @@
 """Assembles the OpenAPI description. Its texts and permissions are those of docs/reference/api.md."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

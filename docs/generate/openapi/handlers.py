@@ -3,8 +3,6 @@
 Like the search for permissions, this runs nothing, and may find a status or header that no request gets.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import re

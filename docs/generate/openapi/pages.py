@@ -1,7 +1,5 @@
 """Renders the OpenAPI description as Markdown for `make site`: one page for each tag, and one for the schemas."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

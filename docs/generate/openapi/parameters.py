@@ -3,8 +3,6 @@
 The meanings of query parameters are `MEANINGS` in `docs/generate/api_page.py`.
 """
 
-from __future__ import annotations
-
 from docs.generate.openapi.schemas import BOOLEAN, DURATION, STRING, UNSIGNED, Json, array_of, each
 from rostra.wire.conventions.serving import MESH_SELECTIONS
 

@@ -1,7 +1,5 @@
 """Converts the code's declarations of fields to JSON Schema, and collects the schemas that have a name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.agent.definitions import schema as definitions

@@ -12,8 +12,6 @@ description in the same way, so both record the link and then connect directly. 
 `withdrawals.py` undoes an introduction when one of the introducer's two links is removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, NamedTuple
 

@@ -13,8 +13,6 @@ either site writes, and shows the replication token only to its primary. A conne
 A certificate alone does not prove `encrypt`: a client that joined the other site with a join token has one too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import ssl
@@ -132,7 +130,7 @@ class AskedServer:
                 is_done, first, second = unpack_first(await response)
         except (OSError, TimeoutError) as e:
             raise NoLeader(f"{self.datacenter} did not respond ({explain(e)}): try again") from None
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise Conflict(f"{self.datacenter} sent a response that this version cannot read") from None
         if not is_done and first == NoLeader.code:
             raise NoLeader(f"{self.datacenter} is not ready: {printable(str(second))}")
@@ -246,7 +244,7 @@ class HandshakeListener:
         except RostraError as e:
             self._refusals.warn("refused a request for a link", key=peer.address, peer=peer.address, reason=e.message)
             connection.send(pack([False, e.code, e.message]))
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             pass  # the asking server may have only wanted to know whose address this is
         finally:
             self._open -= 1
@@ -259,7 +257,7 @@ def _read_request(payload: bytes) -> LinkRequest:
         peering_id = further[0] if further else ""
         if isinstance(token, str) and isinstance(is_automatic, bool) and isinstance(peering_id, str):
             return LinkRequest(card, is_automatic, token, peering_id)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass
     raise BadRequest("the request for a link is malformed")
 

@@ -5,8 +5,6 @@ no ACLs, or if the asker shows a token with `acl:write`. Otherwise the link wait
 every node knows `encrypt`, and a linked site may read the hashes of all global tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

@@ -4,8 +4,6 @@ A peering is made as a link with a token is (`linking.py`). The state of the sit
 which of the two it makes, so `peering:write` can never admit a federated datacenter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json
@@ -244,7 +242,7 @@ def parse_peering_token(text: str) -> PeeringToken:
         raise BadRequest("this is a link token, which federates two datacenters: use it with `rostra link establish`")
     try:
         fields = json.loads(base64.b64decode(text, validate=True)) if len(text) <= 2 * CHARS_MAX else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         fields = None
     match fields:
         case {"Link": str(link), "PeerID": str(peering_id)} if PEERING_ID.fullmatch(peering_id):

@@ -6,8 +6,6 @@ removed, so a site that was cut off learns of them when it reconnects. The other
 the sponsor can tell an operator what a removal does.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from rostra.server.federation.link.connections import LinkConnections

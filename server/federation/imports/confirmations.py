@@ -4,8 +4,6 @@ An idle stream writes nothing to the Raft log. So every server keeps these times
 while the other site is unreachable. Its file is a cache: without it, the age of stale imports is overstated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -5,12 +5,10 @@ touched, so the cost of a change does not depend on the number of services. It r
 never exported again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec import Struct, field
 
@@ -45,8 +43,6 @@ from rostra.server.state.mesh.gateway import GatewayInstances
 from rostra.server.state.tables import Tables
 from rostra.wire.errors import RostraError
 from rostra.wire.transport.frames import pack
-
-T = TypeVar("T")
 
 #: Handles the invalidation of a row key.
 _Handler = Callable[[Tables, Any], None]
@@ -184,11 +180,11 @@ class ExportFeed:
         names, self._dirty_states = self._dirty_states, set()
         await self._for_each(names, self._put_state)
 
-    async def _step(self, step: Callable[[Tables], T]) -> T:
+    async def _step[T](self, step: Callable[[Tables], T]) -> T:
         await next_slice()
         return await self._node.read(step, once=True)
 
-    async def _for_each(self, items: Iterable[T], handle: Callable[[T, Tables], None]) -> None:
+    async def _for_each[T](self, items: Iterable[T], handle: Callable[[T, Tables], None]) -> None:
         async for part in in_slices(items):
             for item in part:
                 await self._node.read(partial(handle, item), once=True)

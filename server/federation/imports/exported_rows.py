@@ -1,7 +1,5 @@
 """Encodes instances and configuration entries for export. A field that is not named here is never sent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.mesh.fields import Json

@@ -4,8 +4,6 @@ A stream begins with a read barrier, and repeats it at each heartbeat. So a serv
 serving, and the importer knows that its copy is no longer current.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The leader's duty for one link: it keeps a stream from the exporter open, and proposes each batch to the Raft log."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable

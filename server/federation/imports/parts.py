@@ -1,7 +1,5 @@
 """Builds both ends of imports for one server, and keeps one importer per link while this server leads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from functools import partial

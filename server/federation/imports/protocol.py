@@ -15,8 +15,6 @@ The exporter then sends batches, and an empty one every HEARTBEAT_S:
 The first batch omits the rows that the importer has, so a reconnect sends only differences.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b

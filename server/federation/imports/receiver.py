@@ -1,7 +1,5 @@
 """The importer's end of one stream: it turns the exporter's messages into validated batches that fit the quota."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial

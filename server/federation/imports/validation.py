@@ -3,8 +3,6 @@
 This is not part of the state machine, whose behaviour may never change: a later version may accept more.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

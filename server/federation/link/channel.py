@@ -11,8 +11,6 @@ Each end sends its beats without waiting for the other. So a large transfer in o
 direction look silent. The end that dialled sends the first beat, and a connection is *ready* once a card has arrived.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -4,8 +4,6 @@ For each accepted link, a server dials the other site (`dialer.py`), accepts its
 follows what the other servers of its own site see (`live_link.py`). The leader records the result (`link_status.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Every server of both sites dials. A dialer opens two connections, one for the re
 only one site is reachable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tells the other site why a link has ended, and records what that site tells this one."""
 
-from __future__ import annotations
-
 from rostra.runtime.observability.log import get
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.engine.lookups import Lookups

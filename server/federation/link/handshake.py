@@ -5,8 +5,6 @@ sites, and sets `reverse` if the acceptor is to send the requests. An unknown si
 which only the acceptor is authenticated, and then a refusal. So a site can trust the news that its link was removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
@@ -223,7 +221,7 @@ class LinkHandshakes:
         try:
             async with asyncio.timeout(CONFIRM_S):
                 await self._node.barrier("default")
-        except (RostraError, TimeoutError):
+        except RostraError, TimeoutError:
             self._refuse(connection, "not-ready")
             return
         links = self._node.tables.links

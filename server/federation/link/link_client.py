@@ -1,13 +1,11 @@
 """The RPC client for a server of another site, which validates every response before it is used."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rostra.wire.errors import TooLarge
 from rostra.wire.outcome import Outcome
-from rostra.wire.rpc import CHUNK_BYTES, CREDIT_CHUNKS, ByteStream, RpcClient, S
+from rostra.wire.rpc import CHUNK_BYTES, CREDIT_CHUNKS, ByteStream, RpcClient, Stream
 from rostra.wire.transport.connection import FrameConnection
 from rostra.wire.transport.frames import PEER_FRAME_BYTES_MAX, unpack_response
 
@@ -41,7 +39,7 @@ class LinkClient(RpcClient):
         else:
             super().call_for(outcome, verb, *arguments)
 
-    def _open(self, stream: S, verb: str, arguments: Sequence[object]) -> S:
+    def _open[S: Stream](self, stream: S, verb: str, arguments: Sequence[object]) -> S:
         if len(self._calls) + len(self.streams) >= OPEN_MAX:
             stream._end(_too_many())
             return stream

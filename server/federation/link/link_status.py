@@ -1,7 +1,5 @@
 """The leader's duty to record the status of each link in the Raft log. Damping keeps a steady link from writing."""
 
-from __future__ import annotations
-
 from rostra.runtime.concurrency.token_bucket import TokenBucket
 from rostra.runtime.observability.log import get
 from rostra.server.federation.link.live_link import LiveLink

@@ -1,7 +1,5 @@
 """One server's current view of one link: its own connections, and those of the site's other servers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

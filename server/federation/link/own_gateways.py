@@ -1,7 +1,5 @@
 """This site's mesh gateways, as far as links need them: where other sites reach them, and where they connect from."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """This site's identity on its links: its card, its link CA, and this server's TLS contexts."""
 
-from __future__ import annotations
-
 import ssl
 
 from rostra.runtime.observability.log import get

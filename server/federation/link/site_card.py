@@ -1,7 +1,5 @@
 """The site card: what a site announces about itself, when a link is made and whenever it changes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from typing import Any, NotRequired, TypedDict

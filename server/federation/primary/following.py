@@ -1,7 +1,5 @@
 """`rostra link follow`: makes a site follow a primary, after showing what it would lose and what would come back."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The report is a key of the site card. The primary only shows it: an operator decides what becomes global.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

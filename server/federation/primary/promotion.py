@@ -1,7 +1,5 @@
 """`rostra link promote`: makes a secondary the primary, by a handover if its primary is reachable, or else by force."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from contextlib import suppress
@@ -318,7 +316,7 @@ class Survey:
                 return f"{name} already recognizes a newer primary; see `rostra link status {shell_words(name)}`"
             is_later = there["primary"] == here["primary"] and index_in(there["index"]) > here["index"]
             is_newer = is_later and there["digest"] != here["digest"]
-        except (RostraError, TimeoutError, LookupError, TypeError):
+        except RostraError, TimeoutError, LookupError, TypeError:
             return f"{name} could not be asked whether it has newer data; see `rostra link status` there afterwards"
         if stays:
             return f"{name} stays with {here['primary']}, which it can still reach; to move it, {follow}"

@@ -9,8 +9,6 @@ Even a member cannot displace a primary that still works. A secondary switches b
 down, or if its link to the primary is down and the successor lacks none of its data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 from collections.abc import Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ A read runs its barrier here, so it takes the other site one round trip. A watch
 server's shared watches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -4,8 +4,6 @@ Each server keeps the results that passed through it. Those of discovery queries
 log (`last_known_files.py`), so that they survive a restart of the whole site.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from dataclasses import replace
@@ -189,7 +187,7 @@ class LastKnown:
             # While the Raft log is replayed, a link may be missing only because its entry has not been applied yet.
             try:
                 await self._node.barrier("default")
-            except (NoLeader, Timeout):
+            except NoLeader, Timeout:
                 self._has_new_links = True
                 asyncio.get_running_loop().call_later(WRITE_EVERY_S, self._has_work.set)
                 return

@@ -6,8 +6,6 @@ The files are a cache. They are not synced, and one that is damaged or has anoth
 methods but `is_empty` in a thread, because they block.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

@@ -8,8 +8,6 @@ An update is passed on once it is complete and valid. Anything else that changes
 subscribers' streams, and they resume with the differences. So does a subscriber that falls behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -383,7 +381,7 @@ class Mirror:
             self._count(checker.size_bytes + (self._result.size_bytes if self._result is not None else 0))
             try:
                 self._take(chunk, sizes, update)
-            except (LookupError, TypeError):
+            except LookupError, TypeError:
                 raise checker.malformed("it removes a row that was not offered") from None
             if chunk.flags & DONE:
                 self._seen = max(self._seen, chunk.index)

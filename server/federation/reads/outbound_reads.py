@@ -5,8 +5,6 @@ reads share overlapping rounds. If the other site does not respond, a stale read
 of this site has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter
@@ -233,7 +231,7 @@ class OutboundReads:
                         index = max(head.index, chunk.index)
                         hides = bool(chunk.flags & HIDES)
                         return RemoteResult(rows, index, hides, counted, 0, False, status.validator), status
-        except (Timeout, TimeoutError):
+        except Timeout, TimeoutError:
             raise NoLeader(f"datacenter {datacenter} did not respond to a read in time") from None
         finally:
             self._bytes[datacenter] -= counted

@@ -4,8 +4,6 @@ All servers of a site choose the same server to hold the watches across a link, 
 link carries each watch once, however many agents and servers want it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A query for another datacenter with its token, and its result. Reads, watches and the last known state share them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The expected types come from the annotations of the query's `row` method. As wit
 may lack the fields that have defaults, and may have additional ones.
 """
 
-from __future__ import annotations
-
 import functools
 import typing
 from collections.abc import Collection

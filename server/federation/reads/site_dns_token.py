@@ -8,8 +8,6 @@ The secret is derived from this site's ACL hash key, and no agent learns it. Tha
 another derivation would invalidate the tokens that earlier releases have issued.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable

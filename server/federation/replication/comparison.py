@@ -3,8 +3,6 @@
 It lists the objects that a replacement of a site's data would delete or overwrite, and those that it would bring back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any

@@ -3,8 +3,6 @@
 Each message names the way that keeps this site's data first.
 """
 
-from __future__ import annotations
-
 from rostra.server.federation.replication.comparison import summary
 from rostra.server.federation.replication.other_copy import OtherCopy
 from rostra.server.federation.replication.protocol import Ahead, Stopped

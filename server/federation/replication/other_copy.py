@@ -1,7 +1,5 @@
 """Another site's copy of the replicated data: how it differs from this site's, and which of the two is newer."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable
 from hashlib import blake2b

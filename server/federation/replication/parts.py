@@ -1,7 +1,5 @@
 """Builds the parts of replication for one server, and serves their RPC methods and metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -8,8 +8,6 @@ A small batch is one transaction. A large one has three steps:
 3. The remaining tokens are written, in any number of transactions. Each then has exactly its new permissions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from typing import NamedTuple

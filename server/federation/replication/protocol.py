@@ -18,8 +18,6 @@ The secondary uploads reports: (request, stored index). It raises `request` to a
 that the primary has acknowledged so far. "end" repeats the highest request that the batch satisfies.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping
 from functools import reduce

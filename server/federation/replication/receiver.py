@@ -1,7 +1,5 @@
 """The secondary's end of one replication stream: it turns the primary's messages into validated batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple

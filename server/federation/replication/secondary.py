@@ -4,8 +4,6 @@ It also records the site's primary from the setting `primary_datacenter`, once t
 setting and without a primary only waits here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import uuid

@@ -4,8 +4,6 @@ A stream begins with a read barrier, and repeats it at each heartbeat. So a lagg
 and a server that has lost its leader stops serving instead of claiming to be current.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

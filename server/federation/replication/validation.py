@@ -5,8 +5,6 @@ These are stored rows, not new writes: whatever any release could store must pas
 This is not part of the state machine, whose behaviour may never change: a later version may accept more.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

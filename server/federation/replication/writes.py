@@ -6,8 +6,6 @@ on. Once the secondary knows the new primary, it redirects the agent (`wire/prim
 no primary, it sends the write to the new one itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

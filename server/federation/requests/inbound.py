@@ -4,8 +4,6 @@ Another site is trusted less than an agent. It needs the grant `requests`, may s
 always acts for a caller whose token this site authorizes. It can never speak for a node or a server of this site.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Iterator, Sequence
 from functools import partial

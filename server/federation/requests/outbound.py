@@ -5,8 +5,6 @@ sequence number, so the other site applies it once however often it is retried. 
 "not done", and Timeout means "unknown". `inbound.py` is the other end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -26,7 +24,7 @@ from rostra.server.rpc.outcomes import settle
 from rostra.wire.caller import Caller, read_caller
 from rostra.wire.codec import Unknown
 from rostra.wire.errors import Denied, Internal, NoLeader, RostraError, Timeout, TooLarge
-from rostra.wire.methods import Method, Reply, Request, RequestOf
+from rostra.wire.methods import Method, RequestOf
 from rostra.wire.reasons import Reason
 from rostra.wire.rpc import ByteStream, Lost, Served, ServedBytes
 
@@ -76,7 +74,7 @@ class Outbound:
         request = "write", origin, kind, args, (await self._router.caller_for(caller)).packed()
         return await self._send(datacenter, request, may_hand_off, is_retried=True, changes=True)
 
-    async def call(
+    async def call[Request, Reply](
         self,
         datacenter: str,
         method: Method[Request, Reply],

@@ -4,8 +4,6 @@ A server uses its own connection if it has one. Otherwise it hands the request t
 site that has one. A request is handed off at most once, and never passes through a third site.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Both travel in the site card, which every connection repeats when it changes. So nothing is lost in a partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable, Mapping

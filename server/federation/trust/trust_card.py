@@ -1,7 +1,5 @@
 """The part of the site card that is about the mesh CA, and its validation."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from typing import Any, NamedTuple, TypedDict

@@ -5,8 +5,6 @@
 it is unknown which writes were lost (fsyncgate). The caller must stop the process instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -5,8 +5,6 @@ record has a log sequence number. To wait for durability, read `lsn` and wait un
 failed write or fsync is never retried, because it is unknown which data was lost. The server must stop instead.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 import time

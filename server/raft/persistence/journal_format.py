@@ -11,8 +11,6 @@ damage, and the journal refuses to open. Any other bad frame was being written w
 acknowledged, and is erased.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """Read the segments of a journal and rebuild the log, term and vote, at startup and for `rostra recover`."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from msgspec import Struct, field

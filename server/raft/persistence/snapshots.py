@@ -7,8 +7,6 @@ named `snapshot-taking.new`, or `incoming-…` if it comes from the leader. The 
 do their file I/O on the snapshot worker thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

@@ -7,14 +7,12 @@ stored as text; authorizers are built on demand, outside the state. Any change o
 watch key PERMISSIONS_KEY, so that cached query results are not served under outdated permissions.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from itertools import islice
-from typing import Annotated, ClassVar, NamedTuple, TypeVar
+from typing import Annotated, ClassVar, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -26,7 +24,7 @@ from rostra.server.state import replay_rules
 from rostra.server.state.engine.cursors import scan
 from rostra.server.state.engine.effects import PermissionsChanged
 from rostra.server.state.engine.lookups import Lookups
-from rostra.server.state.engine.resource import R, Resource, Table, regroup
+from rostra.server.state.engine.resource import Resource, Table, regroup
 from rostra.server.state.engine.rows import WireRow, wire_row
 from rostra.server.state.engine.transaction import (
     AclCommand,
@@ -116,8 +114,6 @@ class TokenRow(NamedTuple):
 
 
 _NO_TOKEN = TokenRow("")
-
-AclObject = TypeVar("AclObject", PolicyRow, RoleRow, TokenRow)
 
 
 class TokenKeyRow(NamedTuple):
@@ -478,7 +474,7 @@ class AclQuery(UnfilteredQuery):
         return can.acl_read()
 
 
-def keys_among(
+def keys_among[R](
     view: View, table: Table[str, R], only: Iterable[str] | None, ids: Mapping[str, str] | None = None
 ) -> Iterable[str]:
     """Implement `Query.keys` for an ACL table, restricted to the keys in `only` unless `only` is None.
@@ -736,7 +732,7 @@ def _as_result(tables: Tables, row: TokenRow) -> WireRow[TokenRow]:
     return wire_row(row._replace(hash=""), tables.tokens.width)
 
 
-def _row(
+def _row[AclObject: (PolicyRow, RoleRow, TokenRow)](
     tx: Tx,
     table: Table[str, AclObject],
     of: type[AclObject],

@@ -1,7 +1,5 @@
 """Auth methods and their binding rules in the state. `acl/auth_method.py` interprets them; a login creates a token."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, ClassVar, NamedTuple
@@ -82,7 +80,7 @@ class SetMethod(Struct, AclCommand, frozen=True):
         """
         try:
             row = self._row(leader.tables, 0)
-        except (BadRequest, Conflict):
+        except BadRequest, Conflict:
             return self
         if problem := problem_of(row):
             raise BadRequest(problem)
@@ -235,7 +233,7 @@ class SetBinding(Struct, AclCommand, frozen=True):
     def before_log(self, leader: Leader) -> SetBinding:
         try:
             row, method = self._row(leader.tables, 0)
-        except (BadRequest, Conflict):
+        except BadRequest, Conflict:
             return self  # see SetMethod
         if len(row.selector) > SELECTOR_CHARS_MAX or max(len(row.description), len(row.bind_name)) > TEXT_CHARS_MAX:
             raise BadRequest(f"Invalid Binding Rule: a text has more than {TEXT_CHARS_MAX} characters")

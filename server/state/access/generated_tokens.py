@@ -4,8 +4,6 @@ No release marks these tokens, so they are recognized by their description, toge
 Commands depend on these rules, so changing them needs a new feature level.
 """
 
-from __future__ import annotations
-
 import re
 
 from rostra.server.state.access.acl import MANAGEMENT, TokenRow

@@ -12,8 +12,6 @@ A holder also lists the other tokens that its agent has used, so that a revocati
 Holders refer to a token by the hash of its secret, because a service's next token has the same AccessorID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Recognizes the tokens of agents and services, and keeps them when their site begins to follow a primary."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import Struct

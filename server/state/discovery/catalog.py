@@ -6,14 +6,12 @@ service names, and service and check IDs, are case-insensitive. A node name keep
 registration, and an ID takes the letter case of its latest.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from msgspec import Struct, field
 
@@ -47,8 +45,6 @@ REPORTED = " [The servers refuse updates of this check, so it cannot recover. Ru
 #: The watch key that names a service when any of its instances changes. `BARE_SERVICE_NAMES` does not depend on it.
 _SERVICE_SIGNALS_KEY = "table:service-signals"
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
-
-R = TypeVar("R", NodeRow, ServiceRow, CheckRow)
 
 
 class Register(Struct, frozen=True):
@@ -756,7 +752,9 @@ def put_check(tx: Tx, fields: dict[str, Any], *, keeps_sessions: bool = False) -
         end_sessions_of_check(tx, row.node, row.id, "check-critical")
 
 
-def _row(row_type: type[R], tx: Tx, fields: dict[str, Any], old: R | None) -> R | None:
+def _row[R: (NodeRow, ServiceRow, CheckRow)](
+    row_type: type[R], tx: Tx, fields: dict[str, Any], old: R | None
+) -> R | None:
     """Build a catalog row from `fields` and set its indexes. Return None if the row would equal `old`."""
     if old is None:
         fields["create_index"] = fields["modify_index"] = tx.index

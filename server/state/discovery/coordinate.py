@@ -4,8 +4,6 @@ Each agent reports its coordinate every minute, and the leader appends the chang
 batches. A node's coordinate is deleted with the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import ClassVar, NamedTuple
 

@@ -3,8 +3,6 @@
 An event may target only some nodes. Servers store its filters unchanged, and agents apply them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import ClassVar, NamedTuple
 

@@ -8,8 +8,6 @@ of them shown as passing (`health_guard_decision.py`).
 The field `node_meta` selects the rows on nodes with that metadata.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import ClassVar
 

@@ -7,8 +7,6 @@ held instances earlier. The tables keep counters per service, so that the cost o
 number of instances.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import chain
 from typing import Any, ClassVar
@@ -20,7 +18,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.server.state.discovery.catalog import invalidate_instance
 from rostra.server.state.discovery.health_guard_decision import GuardRow, LossRow, settings_of
 from rostra.server.state.engine.pacing import paced
-from rostra.server.state.engine.resource import K, Pair, Resource, Table
+from rostra.server.state.engine.resource import Pair, Resource, Table
 from rostra.server.state.engine.rows import CheckRow, ServiceRow
 from rostra.server.state.engine.transaction import OperatorCommand, OperatorQuery, ServerCommand, Tx, View
 from rostra.wire.errors import BadRequest
@@ -246,7 +244,7 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
                 self.held.add(key)
 
 
-def _count(counts: Counter[K], name: K, step: int) -> int:
+def _count[K](counts: Counter[K], name: K, step: int) -> int:
     left = counts[name] = counts[name] + step
     if not left:
         del counts[name]

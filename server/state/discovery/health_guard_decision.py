@@ -12,8 +12,6 @@ have failed. The decision records those tags, and the agents apply them (`agent/
 tables are in `health_guard.py`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from hashlib import blake2b

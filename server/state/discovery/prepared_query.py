@@ -5,8 +5,6 @@ look up queries, fill in templates and select the instances (`agent/views/prepar
 session is deleted with it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, ClassVar, NamedTuple
 

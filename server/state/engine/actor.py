@@ -4,8 +4,6 @@ The text is a node's name, or `ACCESSOR at NODE` if a token made the write. For 
 login's subject follow. The subject's spaces are percent-encoded, because readers split at the last " at ".
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

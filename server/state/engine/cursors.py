@@ -4,31 +4,26 @@ A cursor remembers its last key instead of a position. It yields keys in order, 
 key that exists from its start to its end. It may or may not yield a key that is added or removed meanwhile.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby, islice
-from typing import Any, TypeVar
+from typing import Any
 
 from sortedcontainers import SortedList
 
 from rostra.server.state.engine.watch_keys import after_prefix
 
-K = TypeVar("K")
-N = TypeVar("N")
-
 #: The number of keys that a cursor copies after each search.
 PAGE_KEYS = 128
 
 
-def scan(keys: Sequence[K] | None) -> Iterator[K]:
+def scan[K](keys: Sequence[K] | None) -> Iterator[K]:
     """Return a cursor over a sorted list that is changed in place, such as `Table.order`."""
     return _scan(lambda: keys or ())
 
 
-def scan_group(groups: Mapping[N, Sequence[K]], name: N, after: Any = None) -> Iterator[K]:
+def scan_group[N, K](groups: Mapping[N, Sequence[K]], name: N, after: Any = None) -> Iterator[K]:
     """Return a cursor over the sorted list `groups[name]`, which may be missing, removed or created again."""
     return _scan(lambda: groups.get(name, ()), after)
 

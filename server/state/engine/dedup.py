@@ -6,8 +6,6 @@ too many clients, the one that wrote least recently is evicted. This table is re
 `Store` (`server/state/store.py`) looks up each Raft log entry here before applying it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

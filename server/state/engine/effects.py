@@ -7,8 +7,6 @@ Effects exist only in memory. They are in no log entry, snapshot, message or che
 not change them. The classes are not frozen, because frozen instances take longer to create.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 from typing import TYPE_CHECKING
 

@@ -11,8 +11,6 @@ actor's format is in `actor.py`.
 Commands are batched: one Raft entry is a msgpack array of encoded commands, each as a byte string.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -69,7 +67,7 @@ def decode_entry(data: bytes) -> Entry:
         raise UnknownEntry(f"a log entry has format {shown!r}, this version knows {FORMAT}: a newer version wrote it")
     try:
         _, cluster_id, (client_id, sequence, first_outstanding), at_ms, actor, source, kind, args = parts
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise UnknownEntry("a log entry of format 1 does not have the parts of format 1") from None
     if type(client_id) is not str or type(sequence) is not int or type(first_outstanding) is not int:
         raise UnknownEntry("a log entry names its client in an unknown way")

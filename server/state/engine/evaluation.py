@@ -1,19 +1,14 @@
 """Evaluates a query in steps of limited work. `server/node/watches.py` decides when each step runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
-from typing import Generic, TypeVar
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.transaction import Key, View
 
-R = TypeVar("R")
 
-
-def for_reader(query: Query[R], can: Authorizer) -> Query[R]:
+def for_reader[R](query: Query[R], can: Authorizer) -> Query[R]:
     """Return the query that is evaluated when a reader with the permissions `can` asks for `query`."""
     adapt = getattr(query, "for_reader", None)
     return query if adapt is None else adapt(can)
@@ -25,7 +20,7 @@ def row_key(query: Query[object], changed: object) -> object:
     return getattr(query, "only_key", changed) if convert is None else convert(changed)
 
 
-class Evaluation(Generic[R]):
+class Evaluation[R]:
     """A query in progress. Its index and watch keys are known at once, and its keys and rows are read in steps.
 
     The state may change between steps. A deleted row is skipped, and a changed row is returned as it is now. For a

@@ -4,11 +4,10 @@ During a large command, these reads return the state before it (`server/state/is
 and no iteration over tables that can be large, so mypy rejects both. Use `ServerNode.read` for them.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
+from annotationlib import Format, get_annotations
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from sortedcontainers import SortedList
@@ -66,39 +65,35 @@ if TYPE_CHECKING:
     from rostra.server.state.transfer.migration import MigrationRow
     from rostra.server.state.transfer.recovery_key import RecoveryKeyRow
 
-K = TypeVar("K")
-K_contra = TypeVar("K_contra", contravariant=True)
-R_co = TypeVar("R_co", covariant=True)
 
-
-class Rows(Protocol[K_contra, R_co]):
+class Rows[K, R](Protocol):
     """A mapping without iteration."""
 
-    def __getitem__(self, key: K_contra, /) -> R_co: ...
+    def __getitem__(self, key: K, /) -> R: ...
 
     def __contains__(self, key: object, /) -> bool: ...
 
     def __len__(self) -> int: ...
 
-    def get(self, key: K_contra, /) -> R_co | None: ...
+    def get(self, key: K, /) -> R | None: ...
 
 
-class KeyedTable(Protocol[K_contra, R_co]):
+class KeyedTable[K, R](Protocol):
     """A table of any size, whose rows are read by key."""
 
     @property
-    def rows(self) -> Rows[K_contra, R_co]: ...
+    def rows(self) -> Rows[K, R]: ...
 
-    def get(self, key: K_contra, /) -> R_co | None: ...
+    def get(self, key: K, /) -> R | None: ...
 
 
-class SmallTable(Protocol[K, R_co]):
+class SmallTable[K, R](Protocol):
     """A table with few rows, or one per host. It can be copied for a reader, which may therefore iterate over it."""
 
     @property
-    def rows(self) -> Mapping[K, R_co]: ...
+    def rows(self) -> Mapping[K, R]: ...
 
-    def get(self, key: K, /) -> R_co | None: ...
+    def get(self, key: K, /) -> R | None: ...
 
 
 class Lookups:
@@ -222,4 +217,6 @@ class Lookups:
 
 
 #: The attributes of `Tables` that can be iterated over at any time.
-SMALL_TABLES = frozenset(name for name, kind in Lookups.__annotations__.items() if kind.startswith("SmallTable"))
+SMALL_TABLES = frozenset(
+    name for name, kind in get_annotations(Lookups, format=Format.STRING).items() if kind.startswith("SmallTable")
+)

@@ -1,7 +1,5 @@
 """Validate and normalize the rows of a registration, so that equal states serialize to equal bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any

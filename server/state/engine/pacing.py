@@ -6,17 +6,12 @@ Work is counted instead of timed, so a simulation is repeatable. A pause never a
 Agents use the same pauses to read large watches (`agent/views/large_data.py`).
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TypeVar
 
 from greenlet import getcurrent, greenlet
-
-T = TypeVar("T")
 
 #: The work between two pauses. One unit is the change of one row, or about five microseconds.
 STEP_WORK = 512
@@ -69,14 +64,14 @@ def pause() -> None:
     _to_caller(True)
 
 
-def paced(items: Iterable[T], work: int = 1) -> Iterator[T]:
+def paced[T](items: Iterable[T], work: int = 1) -> Iterator[T]:
     """Iterate over `items`, and count `work` for each."""
     for item in items:
         spend(work)
         yield item
 
 
-def drain(items: list[T]) -> Iterator[list[T]]:
+def drain[T](items: list[T]) -> Iterator[list[T]]:
     """Empty a list from its start, and yield its items in short lists. This also paces the freeing of their memory."""
     items.reverse()
     while items:

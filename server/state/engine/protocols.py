@@ -5,20 +5,15 @@ frozen `Struct`s that match these protocols without inheriting from them. Their 
 RPCs and in the Raft log (`wire/codec.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.transaction import Key, Tables, Tx, View
 
-Result_co = TypeVar("Result_co", covariant=True)
-Row_co = TypeVar("Row_co", covariant=True)
 
-
-class Command(Protocol[Result_co]):
+class Command[Result](Protocol):
     """A write to the replicated state.
 
     It may also have a `before_log` method, which the leader calls before appending it to the Raft log: see `Leader`.
@@ -30,7 +25,7 @@ class Command(Protocol[Result_co]):
     def allowed(self, can: Authorizer, tables: Tables) -> bool:
         """Return True if the caller has the permissions that this command needs."""
 
-    def apply(self, tx: Tx) -> Result_co:
+    def apply(self, tx: Tx) -> Result:
         """Change the state deterministically and return the result. Raising RostraError rolls the changes back.
 
         The result may be sent to the caller as msgpack, which turns named tuples into plain ones. So declare a row that
@@ -38,7 +33,7 @@ class Command(Protocol[Result_co]):
         """
 
 
-class Query(Hashable, Protocol[Row_co]):
+class Query[R](Hashable, Protocol):
     """A read of the replicated state, answered as rows by key. An agent receives each row as a `WireRow`.
 
     An invalidation names the key of a changed row. A query whose rows have other keys converts it in a method
@@ -60,7 +55,7 @@ class Query(Hashable, Protocol[Row_co]):
         a generator function, which would record the watch keys too late.
         """
 
-    def row(self, view: View, key: Any, /) -> Row_co | None:
+    def row(self, view: View, key: Any, /) -> R | None:
         """Return the current row for `key`, or None if it is not part of the result. The key type varies by query."""
 
     def visible(self, can: Authorizer, key: Any, row: Any, /) -> bool:

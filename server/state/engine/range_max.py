@@ -3,8 +3,6 @@
 A `SortedDict` cannot do that: it has no summary of its internal blocks.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from itertools import chain

@@ -6,12 +6,10 @@ combines all resources. A table is a dict of immutable rows, changed only by `Ta
 update derived data such as lookup indexes. Snapshots hold only rows; derived data is rebuilt while loading.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import islice
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from sortedcontainers import SortedList
 
@@ -19,9 +17,6 @@ from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.pacing import paced
 from rostra.wire.errors import BadRequest
 from rostra.wire.feature_level import FIRST_LEVEL, width_at
-
-K = TypeVar("K")
-R = TypeVar("R")
 
 Pair = tuple[str, str]
 
@@ -40,7 +35,7 @@ def parts(text: str) -> tuple[str, ...]:
     return found
 
 
-class Table(Generic[K, R]):
+class Table[K, R]:
     """One table of the replicated state: a dict of immutable rows by key.
 
     Each write calls `changed(key, old, new)`, which updates derived data such as lookup indexes. If the table is
@@ -318,7 +313,7 @@ class Resource(Lookups):
 # -- groups: sorted lists by name, absent when empty --------------------------------------------------------------
 
 
-def add(groups: dict[K, list[R]], name: K, item: R) -> None:
+def add[K, R](groups: dict[K, list[R]], name: K, item: R) -> None:
     group = groups.get(name)
     if group is None:
         groups[name] = [item]
@@ -326,7 +321,7 @@ def add(groups: dict[K, list[R]], name: K, item: R) -> None:
         insort(group, item)  # type: ignore[call-overload]
 
 
-def take(groups: dict[K, list[R]], name: K, item: R) -> None:
+def take[K, R](groups: dict[K, list[R]], name: K, item: R) -> None:
     group = groups[name]
     if len(group) == 1:
         del groups[name]
@@ -334,7 +329,7 @@ def take(groups: dict[K, list[R]], name: K, item: R) -> None:
         discard(group, item)
 
 
-def move(groups: dict[K, list[R]], item: R, before: K | None, after: K | None) -> None:
+def move[K, R](groups: dict[K, list[R]], item: R, before: K | None, after: K | None) -> None:
     """Move `item` from the list `groups[before]` to the list `groups[after]`. A key of "" or None means no list."""
     if before != after:
         if before:
@@ -343,7 +338,7 @@ def move(groups: dict[K, list[R]], item: R, before: K | None, after: K | None) -
             add(groups, after, item)
 
 
-def regroup(groups: dict[str, dict[K, None]], item: K, before: Iterable[str], after: Iterable[str]) -> None:
+def regroup[K](groups: dict[str, dict[K, None]], item: K, before: Iterable[str], after: Iterable[str]) -> None:
     """Move `item` from the groups `before` to the groups `after`. Each group keeps its items in insertion order."""
     before = set(before)
     after = set(after)

@@ -7,31 +7,26 @@ never changed in place. `create_index` and `modify_index` are the state machine'
 log indexes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 from rostra.acl.intention import is_local_deny
 from rostra.wire.feature_level import FIRST_LEVEL, Since
 
-R = TypeVar("R", bound=tuple[object, ...])
-Row_co = TypeVar("Row_co", covariant=True)
 
-
-class WireRow(tuple[Any, ...], Generic[Row_co]):
+class WireRow[R](tuple[Any, ...]):
     """A row after msgpack: a plain tuple of its fields, without their names. For annotations only, never instantiated.
 
     A peer of another version may send more or fewer fields. Use `read_row` to rebuild the named tuple.
     """
 
 
-def wire_row(row: R, width: int | None = None) -> WireRow[R]:
+def wire_row[R: tuple[object, ...]](row: R, width: int | None = None) -> WireRow[R]:
     """Return the first `width` fields of `row` (all by default) as a plain tuple, for a command's result."""
     return row[:width]  # type: ignore[return-value]
 
 
-def read_row(kind: type[R], fields: Sequence[Any]) -> R:
+def read_row[R: tuple[object, ...]](kind: type[R], fields: Sequence[Any]) -> R:
     """Rebuild a row that a server of any version sent. Unknown fields are dropped; missing ones get defaults.
 
     Raises TypeError if a field is missing that every version has.

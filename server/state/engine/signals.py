@@ -15,8 +15,6 @@ A signal is sent as a delta that changes nothing, so mirrors and agents accept i
 exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sized
 
 

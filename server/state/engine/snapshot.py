@@ -15,8 +15,6 @@ Each chunk is a msgpack array. The chunks come in this order:
     ["state", format, index, history]  [table, rows]…  ["clients", [[id, first, used, [sequence, result…]]…]]…  ["end"]
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Protocol
@@ -25,7 +23,7 @@ import msgpack
 from msgspec import Struct, field
 
 from rostra.server.state.engine.dedup import Clients
-from rostra.server.state.engine.resource import K, R, Table
+from rostra.server.state.engine.resource import Table
 from rostra.server.state.engine.transaction import Tables
 from rostra.wire.feature_level import LEVEL
 
@@ -107,7 +105,7 @@ def dump(store: State) -> Iterator[Dump | None]:
     yield Dump(index, history, rows, {name: found for name, found in own if found})
 
 
-def _own_rows(table: Table[K, R]) -> dict[K, R]:
+def _own_rows[K, R](table: Table[K, R]) -> dict[K, R]:
     """Return a table's rows that describe the cluster itself, such as its members, which a backup's chunks omit.
 
     The staged chunks of a restore in progress are not included.
@@ -141,7 +139,7 @@ def _copied(
     return copies
 
 
-def _used_up(rows: list[R]) -> Iterator[R]:
+def _used_up[R](rows: list[R]) -> Iterator[R]:
     """Yield the items while removing them from the list, so that they are freed gradually.
 
     Freeing 200,000 rows at once would block the event loop for 5 ms.
@@ -217,7 +215,7 @@ class Loader:
             raise ValueError(f"the cluster is at level {self.tables.level}, this version knows {LEVEL}")
 
 
-def _known(table: Table[K, R], rows: Sequence[Sequence[object]]) -> Sequence[Sequence[object]]:
+def _known[K, R](table: Table[K, R], rows: Sequence[Sequence[object]]) -> Sequence[Sequence[object]]:
     """Drop the trailing row fields that only a newer version knows.
 
     Nothing is lost: such fields need a higher feature level than the cluster has, so they hold their defaults.

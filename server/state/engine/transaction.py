@@ -8,9 +8,7 @@ query depends on. A command passes the watch keys that it affects to `Tx.invalid
 their results may have changed. The indexes of watch keys advance only when the command commits.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from rostra.acl.authorizer import Authorizer
 from rostra.server.state.engine.effects import Effect
@@ -25,8 +23,6 @@ if TYPE_CHECKING:  # `Tables` is made of the resources, whose commands and queri
 else:
     Tables = object
 
-K = TypeVar("K")
-R = TypeVar("R")
 
 Key = str | tuple[str, ...]
 #: (table, key, old row, new row). A missing row is None.
@@ -178,7 +174,7 @@ class Tx:
         self.at_ms = at_ms  # the leader's clock, which may jump: only for display and for the history
         self.actor = actor
 
-    def put(self, table: Table[K, R], key: K, row: R) -> None:
+    def put[K, R](self, table: Table[K, R], key: K, row: R) -> None:
         self.changes.append((table, key, table.get(key), row))  # first, because the table's callback may pause
         try:
             table.put(key, row)
@@ -197,7 +193,7 @@ class Tx:
         self.changes.append((kv, key, old, row))
         spend()
 
-    def delete(self, table: Table[K, R], key: K) -> R | None:
+    def delete[K, R](self, table: Table[K, R], key: K) -> R | None:
         """Delete a row and return it, or None if there was none."""
         old = table.get(key)
         if old is not None:

@@ -10,8 +10,6 @@ Node and service names are case-insensitive, so their watch keys are in lower ca
 watch keys.
 """
 
-from __future__ import annotations
-
 import functools
 from hashlib import blake2b
 

@@ -3,8 +3,6 @@
 A peer may call those services, and the local targets of their discovery chains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import chain

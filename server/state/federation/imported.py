@@ -7,8 +7,6 @@ has validated them (`server/federation/imports/`).
 A *topic* is one list of rows of one site: (site, part, service name in lower case).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import islice, takewhile

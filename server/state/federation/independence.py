@@ -4,8 +4,6 @@ That setting makes only a new, empty cluster a secondary. A cluster is independe
 (feature level 5), or once it has had ACLs, entries or intentions of its own. Only `rostra link follow` ends that.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import Struct

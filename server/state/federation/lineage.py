@@ -12,8 +12,6 @@ primary is ahead or behind. It compares lineages instead:
 A secondary accepts changes only from a primary whose data supersedes the secondary's position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, ClassVar, NamedTuple
 

@@ -3,8 +3,6 @@
 The rows are in the Raft log, so a restart forgets no site. Only servers write them: see `server/federation/`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import ClassVar, NamedTuple
 

@@ -4,8 +4,6 @@
 only the certificate of a link token's CA, never the token's secret.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, NamedTuple
 

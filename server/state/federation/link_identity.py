@@ -3,8 +3,6 @@
 Both tables are empty until the first link is made. `runtime/tls/link_ca.py` explains the link CA.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, NamedTuple
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ A peering is a `LinkRow` and a `PeeringRow`. The latter has what Consul's API ad
 `server/federation/admission/peering.py` authenticates the other cluster and proposes these commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, NamedTuple
 

@@ -6,8 +6,6 @@ sponsor's link to either end is removed. Unlike a removal, a withdrawal does not
 Only a recorded removal withdraws a link. A sponsor that is lost, or that does not know a site, withdraws nothing.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, NamedTuple
 
 from msgspec import Struct

@@ -8,8 +8,6 @@ A restore can bring back any token, so a block outlasts its token. While the tok
 is not listed or counted. A block belongs to the token's secret, because a service's next token has the same AccessorID.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar, NamedTuple, cast
 
 from msgspec import Struct

@@ -3,8 +3,6 @@
 Each query covers all services, so that the number of a gateway's watches does not grow with the catalog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import ClassVar, NamedTuple
 

@@ -4,8 +4,6 @@ Each query is empty unless `peer` is a peering. The imports of a federated datac
 and that datacenter's ACLs have not been applied to them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain

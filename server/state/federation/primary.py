@@ -1,7 +1,5 @@
 """The primary datacenter of this site: the one that owns its policies, roles, global tokens, entries and intentions."""
 
-from __future__ import annotations
-
 from typing import ClassVar, NamedTuple
 
 from msgspec import Struct

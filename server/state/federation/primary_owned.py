@@ -1,7 +1,5 @@
 """Decides which writes belong to the primary datacenter, so that a secondary forwards them instead of applying them."""
 
-from __future__ import annotations
-
 from rostra.server.state.access.acl import (
     BootstrapAcls,
     DeletePolicy,

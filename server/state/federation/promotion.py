@@ -4,8 +4,6 @@ A *handover* moves the primary to a secondary without loss. The primary first su
 its leader appends none behind `HandOver`. That command steps down only if the secondary has stored the last change.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, NamedTuple
 
 from msgspec import Struct

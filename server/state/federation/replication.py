@@ -7,8 +7,6 @@ Replicated rows keep the primary's indexes, so a compare-and-set that is forward
 The leader validates the rows before it proposes them (`server/federation/replication/validation.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, ClassVar, NamedTuple
 

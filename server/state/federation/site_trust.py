@@ -4,8 +4,6 @@ The leader takes them from the sites' cards (`server/federation/trust/`). They d
 omits them and a restore leaves them in place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from hashlib import sha256

@@ -5,8 +5,6 @@ there. The previous term then ends earlier than a secondary has seen, whatever i
 can repeat after such a loss, so a term is identified by its time instead. `lineage.py` compares the terms.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """The commands that decide what the history records and keeps."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Describes the difference between two versions of an object as a few fields, with short old and new values."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Iterator, Mapping
 from itertools import islice

@@ -5,8 +5,6 @@ recreates a key, and a rewrite of a policy. The history does not record them, so
 from the other tables. An index that those suggest but cannot confirm is accepted, so that a purge leaves no secret.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from rostra.server.state.engine.pacing import paced

@@ -4,8 +4,6 @@ A content has only what a user writes, and no indexes or locks. A service-intent
 source and one for the shared fields, so that a change of one intention does not copy the others.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

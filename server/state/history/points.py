@@ -1,7 +1,5 @@
 """Finds an object's version at an index or time, or says why the history does not have it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A query of a tree has one row per key. A write then invalidates only that row, s
 other writes continue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import ClassVar, NamedTuple
 

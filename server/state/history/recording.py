@@ -4,8 +4,6 @@ The store calls this module after each command, or part of one, and it works fro
 expiring sessions and replication need no code of their own, and a command adds at most one version per object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Any
 

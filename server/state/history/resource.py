@@ -1,7 +1,5 @@
 """The tables of the history."""
 
-from __future__ import annotations
-
 from rostra.server.state.engine.resource import Pair, Resource, Table
 from rostra.server.state.history.commands import (
     BeginHistory,

@@ -1,7 +1,5 @@
 """Validates the history in a saved snapshot, and joins it to the cluster that the snapshot is restored into."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.server.state import replay_rules

@@ -1,7 +1,5 @@
 """The commands that roll keys back. Other objects are rolled back with their ordinary commands."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The objects to which a history query or a purge applies, and the permissions that this needs."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer

@@ -1,7 +1,5 @@
 """Gives several objects earlier contents in one transaction, which is validated as a whole."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

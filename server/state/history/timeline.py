@@ -3,8 +3,6 @@
 The entries are not part of the state. Every server derives the same ones, and `server/timeline/` moves them to disk.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from functools import partial

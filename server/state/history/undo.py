@@ -4,8 +4,6 @@ An object is restored only while it has the content that the write gave it. Cont
 several writes can be undone in reverse order.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from operator import attrgetter
 from typing import ClassVar, NamedTuple

@@ -1,7 +1,5 @@
 """The rows of the history, their lookup indexes, and the permissions that they need."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ often the key was newly acquired. Locks are advisory: a plain write succeeds and
 unchanged value does not advance the key's ModifyIndex.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import islice, takewhile

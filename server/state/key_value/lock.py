@@ -14,8 +14,6 @@ A *hold* is the period during which one session has a lock. The newest 1,024 end
 for deleted keys.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar, NamedTuple, TypedDict
 
 from msgspec import Struct

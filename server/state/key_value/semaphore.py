@@ -6,8 +6,6 @@
 A session has a *slot* while it is among the holders and has its contender key. `lock.py` closes lost slots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -40,7 +38,7 @@ def parse_semaphore(value: bytes) -> Semaphore | None:
         return None
     try:
         parsed = msgspec.json.decode(value, type=_Value)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
     return Semaphore(parsed.limit, frozenset(parsed.holders or ()))
 

@@ -11,8 +11,6 @@ A check of type `session` follows the sessions on its node whose name equals the
 when such a session is created, and becomes critical when such a session ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import ClassVar
 

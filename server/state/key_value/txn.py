@@ -6,8 +6,6 @@ everything is rolled back. A transaction that writes needs permission for every 
 the Raft log, through the RPC method `txn.read`, and omits the rows that the caller may not read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, ClassVar
 
@@ -20,7 +18,7 @@ from rostra.server.state.discovery.catalog import Deregister, Register, find
 from rostra.server.state.engine.effects import LockClosed
 from rostra.server.state.engine.pacing import paced
 from rostra.server.state.engine.protocols import Command
-from rostra.server.state.engine.resource import R, Resource
+from rostra.server.state.engine.resource import Resource
 from rostra.server.state.engine.rows import KVRow, ServiceRow
 from rostra.server.state.engine.transaction import Leader, Tables, Tx
 from rostra.server.state.key_value.kv import NEVER, DeleteKey, DeleteTree, SetKey, delayed
@@ -254,7 +252,7 @@ def _read(known: Vocabulary, parts: Sequence[tuple[str, object]], limit: int = P
     return [known.decode(kind, fields) for kind, fields in parts]
 
 
-def _run(parts: Iterable[R], tx: Tx, do: Callable[[R, Tx], Iterable[Row]]) -> Outcome:
+def _run[R](parts: Iterable[R], tx: Tx, do: Callable[[R, Tx], Iterable[Row]]) -> Outcome:
     """Run all parts in order, continuing after errors, and return their errors or their rows."""
     errors: list[tuple[int, str]] = []
     shown: list[tuple[int, Row]] = []

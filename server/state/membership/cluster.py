@@ -5,8 +5,6 @@ joined under it, until that node has failed, left or been forgotten. A voting se
 from the Raft configuration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import takewhile
 from typing import ClassVar

@@ -9,8 +9,6 @@ Nodes also trust a CA that is derived from the shared `encrypt` secret, until an
 `TrustSecret`.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Iterable

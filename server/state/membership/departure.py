@@ -5,8 +5,6 @@ survives changes of the leader, stands still without one, and does not depend on
 `server/leader/departures.py` advances it. `server/state/access/token_holders.py` has the rules for tokens.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, cast
 
 from msgspec import Struct

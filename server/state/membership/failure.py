@@ -3,8 +3,6 @@
 The leader times the second step (`server/leader/failed_sessions.py`).
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import Struct

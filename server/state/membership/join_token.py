@@ -5,8 +5,6 @@ stores only the CA's certificate, never the token's secret. Uses are counted per
 so a node can retry without using up the token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import ClassVar, NamedTuple
 

@@ -3,8 +3,6 @@
 Names and defaults are Consul's. Times are whole milliseconds. An omitted setting has its default.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import Struct

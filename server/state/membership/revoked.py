@@ -1,7 +1,5 @@
 """Revoked node keys, which are refused even with a valid certificate."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import ClassVar, NamedTuple
 

@@ -4,8 +4,6 @@
 machine has no rotation logic: it only guards that replacement with a compare-and-set.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
@@ -13,7 +11,7 @@ from msgspec import Struct
 
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.normalize import canonical
-from rostra.server.state.engine.resource import R, Resource, Table
+from rostra.server.state.engine.resource import Resource, Table
 from rostra.server.state.engine.rows import CaRow, RootRow
 from rostra.server.state.engine.transaction import ServerCommand, Tx
 from rostra.server.state.mesh.ca import ROOT_KEY
@@ -195,7 +193,7 @@ class ReportBundles(Struct, ServerCommand, frozen=True):
         tx.put(tx.tables.bundles, self.node, self.row())
 
 
-def _replace(tx: Tx, table: Table[str, R], old: dict[str, R], new: dict[str, R]) -> list[str]:
+def _replace[R](tx: Tx, table: Table[str, R], old: dict[str, R], new: dict[str, R]) -> list[str]:
     """Replace a table's rows, and return the keys that changed."""
     changed = sorted(key for key in old | new if old.get(key) != new.get(key))
     for key in changed:

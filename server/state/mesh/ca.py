@@ -5,8 +5,6 @@ The commands here are those of release 0.1, kept so that old Raft logs can be re
 with `SetAuthority` (`authority.py`).
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec import Struct

@@ -6,8 +6,6 @@ inconsistent. A service-intentions entry is assembled when it is read: its `Sour
 (`peer_intention.py`), and are read and written only by requests that ask for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice

@@ -8,8 +8,6 @@ that under the usual ranking:
 - A deny of `web => *` ranks below a stored `* => db`, and covers only part of it. So `web => db` appears as a deny.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 

@@ -3,8 +3,6 @@
 They have no tables of their own: the results join config entries with instances.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from functools import partial
 from itertools import islice

@@ -5,8 +5,6 @@ first, or is refused if it has another ID. Names are stored in the case in which
 match case-sensitively. `acl/intention.py` decides which intention wins, for the proxies and the API alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain
 from typing import ClassVar

@@ -3,8 +3,6 @@
 Client agents do not hold back the feature level, and one of 0.7.0 may join at any time.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import astuple

@@ -5,8 +5,6 @@ local `web`. A link's name has a meaning only at this site, so the table is not 
 each site writes its own. One row holds a destination's entry with only those sources.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from typing import ClassVar

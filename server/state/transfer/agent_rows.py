@@ -4,8 +4,6 @@ The agent is the authority on its node's services and checks. A snapshot's copy 
 are gone and nodes that have failed, until anti-entropy has repaired it. Only external nodes are restored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

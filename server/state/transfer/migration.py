@@ -6,8 +6,6 @@ phase. Each of its commands names its claim, so that a delayed command of an ear
 `server/migration/__init__.py` defines the terms.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, NamedTuple
 
 from msgspec import Struct

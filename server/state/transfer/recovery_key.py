@@ -5,8 +5,6 @@ who knows it could forge a snapshot that decrypts with the recovery key. `server
 and `server/backup/recovery_data.py` uses it.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, NamedTuple
 
 from msgspec import Struct

@@ -12,8 +12,6 @@ The catalog rows that agents own are kept too (`agent_rows.py`). Locks that chan
 A secondary also keeps its copy of what the primary owns, because the snapshot's copy may lack revocations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar
 
@@ -70,7 +68,7 @@ class StageState(Struct, ServerCommand, frozen=True):
             raise BadRequest(f"a state has more than {CHUNKS_MAX} chunks")
         try:
             tables.coming.feed(self.chunk)
-        except (ValueError, TypeError, LookupError):
+        except ValueError, TypeError, LookupError:
             _drop_staged(tx)
             return False
         tx.put(tables.staged, (self.upload, self.number), self.chunk)

@@ -1,7 +1,5 @@
 """Takes locks from their holders in a restore, which changes them all at once and tells no holder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from rostra.server.state import replay_rules

@@ -1,7 +1,5 @@
 """The data set: `size` objects of every kind that users can multiply, and single objects with `size` dependents."""
 
-from __future__ import annotations
-
 import uuid
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Counts the lines that each of Rostra's functions executes in one step of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import inspect

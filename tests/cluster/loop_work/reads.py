@@ -1,7 +1,5 @@
 """The requests that are measured. A GET route without placeholders needs no example here."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tests.cluster.loop_work.data import FIRST, PEER

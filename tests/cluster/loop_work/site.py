@@ -1,7 +1,5 @@
 """One real server and its whole agent on the test's event loop, with the data set loaded."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

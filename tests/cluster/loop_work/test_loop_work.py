@@ -10,8 +10,6 @@ with a `limit` are read with a small one.
 `ROSTRA_CASES=REGEX` runs only the cases with a matching name, such as `GET kv/` or `session.destroy`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The commands that can affect many objects. They run in this order, through the server's Raft log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 test_dev.py covers ports and data directories that are in use, unwritable or of a newer format.
 """
 
-from __future__ import annotations
-
 import re
 import resource
 import socket

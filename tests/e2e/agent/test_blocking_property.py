@@ -7,8 +7,6 @@ The variables `SEED` and `ROUNDS` choose another order of the writes, and repeat
 A second test follows the same routes through an outdated server, restarts and a snapshot restore.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

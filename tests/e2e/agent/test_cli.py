@@ -1,7 +1,5 @@
 """Every CLI command group against a dev agent, and Consul's own CLI if it is installed."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """`rostra agent -dev` and `-server` as processes: start, stop, death, restart, and what each of them leaves behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -196,7 +194,7 @@ def test_every_acknowledged_key_survives_kill_9_of_both_processes_under_load(pro
             value = f"{worker}-{n}"
             try:
                 agent.api.write_key(key, value)
-            except (OSError, AssertionError):
+            except OSError, AssertionError:
                 return
             acknowledged[key] = value
             n += 1

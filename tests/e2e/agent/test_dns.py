@@ -1,7 +1,5 @@
 """DNS of a dev agent, queried over UDP and TCP."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 

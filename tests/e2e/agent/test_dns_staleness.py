@@ -1,7 +1,5 @@
 """`dns_config.allow_stale` and `dns_config.max_stale` limit the answers of a running agent, as in Consul."""
 
-from __future__ import annotations
-
 import pytest
 from dnslib import RCODE
 

@@ -1,7 +1,5 @@
 """The Docker check against a real engine: podman, which answers Docker's API."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The `processes` fixture forks plain agents (`tests/support/fork_server.py`), which must look like any other."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

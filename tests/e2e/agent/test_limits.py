@@ -1,7 +1,5 @@
 """`limits {}` on a real agent, applied by a reload. `test_rate_limit.py` tests the arithmetic."""
 
-from __future__ import annotations
-
 import http.client
 import select
 from collections.abc import Callable

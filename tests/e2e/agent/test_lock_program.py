@@ -1,7 +1,5 @@
 """`rostra lock` holds its lock for as long as any process of its program runs, and its status says what happened."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

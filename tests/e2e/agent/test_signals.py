@@ -1,7 +1,5 @@
 """Signals during a start, SIGUSR1, the program of `rostra lock`, and the dispositions that programs inherit."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """An agent that is told to stop first completes the writes that are under way."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import time

@@ -1,7 +1,5 @@
 """An agent's notifications to systemd, and its behaviour on termination."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

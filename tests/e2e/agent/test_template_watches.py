@@ -1,7 +1,5 @@
 """A client that follows consul-template's rules keeps the right data through restarts and an outdated server."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`rostra validate` and the agent get the same files, and must agree on whether a new node starts with them."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

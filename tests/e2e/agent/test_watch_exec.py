@@ -1,7 +1,5 @@
 """An agent runs the handlers of its `watches`, and what `rostra exec` asks for; Consul's own program may ask, too."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

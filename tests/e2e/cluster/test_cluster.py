@@ -1,7 +1,5 @@
 """Three servers and a client agent as processes: what survives when they are killed, frozen, and come back."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading
@@ -55,7 +53,7 @@ class Writer:
             try:
                 agent.api.write_key(key, value)
                 self.acknowledged[key] = value
-            except (OSError, AssertionError):
+            except OSError, AssertionError:
                 self.refused += 1
                 self._stop.wait(0.02)
             n += 1

@@ -1,7 +1,5 @@
 """Clusters that `rostra init` makes on one machine, where all nodes share the user's loopback key."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

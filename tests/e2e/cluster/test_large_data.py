@@ -4,8 +4,6 @@ The test prints the elections and the slowest session renewal of each event. It 
 `ROSTRA_SCALE=0.02` shrinks the data and the durations.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

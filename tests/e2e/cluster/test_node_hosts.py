@@ -3,8 +3,6 @@
 Each host is a network namespace, so the default bind address and the default ports can be used.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import shutil

@@ -3,8 +3,6 @@
 Each host is a network namespace. The programs ignore SIGTERM, and the kernel tells whether two of them overlap.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Operator commands on three servers: list, transfer leadership, remove and add a peer; also with Consul's CLI."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Starts that are usual in containers and fleets: new host names and addresses, late servers, one bootstrap_expect."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from dataclasses import replace

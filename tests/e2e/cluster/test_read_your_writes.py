@@ -1,7 +1,5 @@
 """Read-your-writes consistency of the agent API, through a server's agent and through a client agent."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A cluster made by `rostra init` loses all servers, and is rebuilt from a snapshot and its recovery key."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Operator commands on running agents: reload, join and leave."""
 
-from __future__ import annotations
-
 import json
 import signal
 import uuid

@@ -1,7 +1,5 @@
 """A host of a cluster with default deny departs in every way, and returns."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

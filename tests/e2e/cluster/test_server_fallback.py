@@ -1,7 +1,5 @@
 """A server's agent while its server process, which has its own unit, is stopped."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

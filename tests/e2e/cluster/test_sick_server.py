@@ -1,7 +1,5 @@
 """One follower of three runs, but is not current."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from contextlib import ExitStack

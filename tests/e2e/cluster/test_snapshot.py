@@ -1,7 +1,5 @@
 """All servers and their disks are lost. A snapshot and the configuration bring back the keys, the catalog, the mesh."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from pathlib import Path

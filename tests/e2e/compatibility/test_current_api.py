@@ -1,7 +1,5 @@
 """What `consul_api = "1.22"` changes for checks and `force-leave`, on a real agent and across a reload."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -8,8 +8,6 @@ kinds of line:
     DIG DATACENTER:NAME TYPE    send a DNS query; its response code and its records are compared
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -3,8 +3,6 @@
 `tests/unit/dns/consul_answers.json` holds what Consul 1.8.7 said to a smaller list, for machines without one.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -13,8 +13,6 @@ An unknown difference fails the test, and so does a known one that is gone. So t
 from the files alone, and is the same in every run.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 The package is the real one. The other two are the requests that they send, as their makers publish them.
 """
 
-from __future__ import annotations
-
 import shutil
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any

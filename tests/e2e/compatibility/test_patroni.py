@@ -3,8 +3,6 @@
 Both come from packages (see `.ci/install`). PostgreSQL refuses to run as root, so they run as the user `postgres`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Prometheus finds its targets in our catalog, by the discovery that it has for Consul, and reads our metrics."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

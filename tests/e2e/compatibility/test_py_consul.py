@@ -1,7 +1,5 @@
 """py-consul, a client that knows nothing of Rostra, against a dev agent: each of its methods is called here."""
 
-from __future__ import annotations
-
 import base64
 import inspect
 import threading

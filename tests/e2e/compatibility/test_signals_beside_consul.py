@@ -3,8 +3,6 @@
 Both programs are compared with one table, so that no test has to wait for an exit that may not come.
 """
 
-from __future__ import annotations
-
 import itertools
 import signal
 import socket

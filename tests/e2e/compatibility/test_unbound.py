@@ -1,7 +1,5 @@
 """A real unbound with the file of `rostra dns setup` finds names again soon after its agent is back."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import time

@@ -4,8 +4,6 @@ One client follows each request on each side. After a write it has `slept`, got 
 `signal`: a new index with the same body. The seed decides the order of the writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

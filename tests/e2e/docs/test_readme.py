@@ -6,8 +6,6 @@ test waits until the command behind `tested: until` succeeds. All run in one she
 directory and with `rostra` on the PATH.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

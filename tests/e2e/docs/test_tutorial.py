@@ -4,8 +4,6 @@ The example for linked datacenters in docs/guides/cross-site-mesh.md then contin
 A `text` block below a command is its output, in which `...` stands for any text and the width of columns may differ.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -3,8 +3,6 @@
 `web` is allowed, and `reports` is denied. CI runs a few selections, and the release tier runs all.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """A real Envoy loses the streams that are no longer allowed, and no others."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Iterator

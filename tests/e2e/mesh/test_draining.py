@@ -1,7 +1,5 @@
 """A deregistered proxy finishes its calls for a limited time, and leaves its ports to whoever registers them."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import signal

@@ -1,7 +1,5 @@
 """Envoys on three hosts while processes end and certificates change, and Envoys that are started by hand."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -3,8 +3,6 @@
 The test stands at the switch and reaches all. Ports can be fixed here: nobody else has these namespaces.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import sys

@@ -3,8 +3,6 @@
 `web` stays allowed, and `batch` is revoked. Run with `-s` to see the results that docs/reference/connections.md shows.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import time

@@ -1,7 +1,5 @@
 """A service moves between the built-in proxy and a real Envoy while it is in use."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Two services over mutual TLS: sidecars that the agent runs, one that the user runs, and intentions that cut them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

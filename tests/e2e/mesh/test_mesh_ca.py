@@ -1,7 +1,5 @@
 """The mesh's CA as an operator changes it: providers on one agent, and a rotation under load in a cluster."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Unix sockets, named ports, prepared queries and exposed checks, through the built-in proxy and through Envoy."""
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import stat

@@ -1,7 +1,5 @@
 """Other mesh participants with certificates from our CA: applications without a proxy, Consul's proxy, and Envoy."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

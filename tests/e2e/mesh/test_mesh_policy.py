@@ -1,7 +1,5 @@
 """Configuration entries from files to real proxies, and the commands that explain and rehearse them."""
 
-from __future__ import annotations
-
 import base64
 import json
 import socket

@@ -1,7 +1,5 @@
 """Allowed connections stay open when their sidecar moves to another proxy, and all others still close."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from contextlib import ExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """An Envoy that is newer than the supported ones is reported. The real one claims such a version here."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

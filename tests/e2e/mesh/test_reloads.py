@@ -1,7 +1,5 @@
 """Real proxies keep serving until a successor has taken over."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import sys

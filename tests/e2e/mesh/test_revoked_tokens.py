@@ -1,7 +1,5 @@
 """A deny takes effect at the built-in proxy and at Envoy, whatever has happened to the proxy's token."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import http.client
@@ -63,7 +61,7 @@ class Callee:
         try:
             with ExitStack() as stack:
                 return ask(connection or stack.enter_context(closing(self.connect()))).status == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def opens(self) -> None:

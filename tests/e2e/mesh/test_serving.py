@@ -1,7 +1,5 @@
 """Warnings, maintenance mode and overridden tags reach the mesh, also after a reload or a restart."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing, suppress
 

@@ -1,7 +1,5 @@
 """`CloseStaleConnections` closes the connections to a failed instance, and no others."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack, closing, suppress
 from functools import partial

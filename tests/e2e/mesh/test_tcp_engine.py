@@ -1,7 +1,5 @@
 """With `proxy.tcp_engine = "envoy"`, a real Envoy serves TCP, and a deny closes only the denied connections."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

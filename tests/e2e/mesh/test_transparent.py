@@ -1,7 +1,5 @@
 """Transparent mode with real nftables and curl, in two network namespaces: a host with web and api, and an outsider."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Two names with the same hash: DNS and a transparent proxy agree, and the first service keeps its address."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.mesh.virtual import virtual_address

@@ -1,7 +1,5 @@
 """A proxy's converted definition has only its own settings, although Consul's agent merges central ones into it."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The health of an attached host follows its Consul agent through rotated tokens, read failures and a stop."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A live migration from the stand-in for current Consul, and from a real Consul whose CA is a real Vault."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

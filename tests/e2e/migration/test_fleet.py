@@ -1,7 +1,5 @@
 """Hosts and logins come and go during a live migration from a real Consul, in a network namespace of its own."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from pathlib import Path

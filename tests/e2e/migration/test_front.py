@@ -1,7 +1,5 @@
 """One host with a real Consul agent goes through every step of a live migration, in a network namespace of its own."""
 
-from __future__ import annotations
-
 import base64
 import shutil
 import socket

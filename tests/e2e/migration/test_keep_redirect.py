@@ -1,7 +1,5 @@
 """A flushed firewall does not send a fronted host's clients back to Consul. Listeners stand in for both agents."""
 
-from __future__ import annotations
-
 import signal
 import socket
 

@@ -1,7 +1,5 @@
 """Migration from a real Consul 1.8 to a Rostra cluster with ACLs: nothing is lost, and both keep serving."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

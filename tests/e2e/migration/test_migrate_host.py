@@ -1,7 +1,5 @@
 """A real Consul agent with a past moves to Rostra: it was reloaded, is in maintenance, and has tokens of its own."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The test reports for the only host, so that it needs no redirect. `test_front.py` covers the agent's side.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """A cluster that is not migrating does not import the migration's packages, even to say so."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.processes import Processes, eventually

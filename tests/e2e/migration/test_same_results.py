@@ -1,7 +1,5 @@
 """`front`, `sidecar` and `own-ports` keep what clients get, or refuse. Each test has its own network namespace."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import urllib.request

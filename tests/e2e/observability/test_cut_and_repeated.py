@@ -1,7 +1,5 @@
 """Flows and metrics count cut responses and repeated requests. A client that leaves is no failure."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import socket

@@ -4,8 +4,6 @@ Each fault is real: a full file system, a deleted token, a frozen agent. Faults 
 separate mount namespace. A wrong clock is visible only to the doctor's process (`other_clock.c`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -1,7 +1,5 @@
 """The flow log of a cluster with ACLs: real proxies of both kinds, on two hosts whose agents use different servers."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import socket

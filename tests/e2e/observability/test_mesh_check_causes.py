@@ -1,7 +1,5 @@
 """The diagnostics name a frozen sidecar and a terminating gateway, and test the upstreams of a batch job."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import closing

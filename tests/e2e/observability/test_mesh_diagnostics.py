@@ -3,8 +3,6 @@
 The commands run in this process, which saves the start of an interpreter for each of them.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

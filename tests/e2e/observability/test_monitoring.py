@@ -3,8 +3,6 @@
 The long form has 3 servers, 10 agents and 21 sidecars: `pytest -s -m long tests/e2e/observability/test_monitoring.py`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

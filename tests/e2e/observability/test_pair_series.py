@@ -1,7 +1,5 @@
 """The metrics of service pairs follow the registrations of a real agent."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.agent.flows.pair_metrics import SERIES_MAX

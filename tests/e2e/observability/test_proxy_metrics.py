@@ -1,7 +1,5 @@
 """The proxies' metrics endpoint: the built-in proxy and a real Envoy report the same traffic in the same way."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator

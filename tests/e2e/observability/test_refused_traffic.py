@@ -1,7 +1,5 @@
 """`doctor` on a server reports what another host refuses, with default-deny ACLs and without a valid token."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Spans, access logs and pushed metrics of real proxies, at a collector on loopback."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

@@ -3,8 +3,6 @@
 Screenshots go to build/page/. With ROSTRA_RECORD_PICTURES=1, those of the README go to docs/pictures/.
 """
 
-from __future__ import annotations
-
 import base64
 import csv
 import json

@@ -1,7 +1,5 @@
 """Build the Containerfile with podman on a local Debian base, and run the image in a network namespace of its own."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

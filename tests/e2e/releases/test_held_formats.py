@@ -4,8 +4,6 @@ If a test here fails, write the old format, or refuse the feature, while `max_fe
 Then cover that in `test_held_level.py`, and list the difference here.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

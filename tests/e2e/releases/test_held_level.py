@@ -1,7 +1,5 @@
 """With `max_feature_level`, a cluster runs this version everywhere, and then returns to the release of that level."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Mapping

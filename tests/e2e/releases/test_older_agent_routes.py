@@ -1,7 +1,5 @@
 """A gateway on an agent of 0.7.0 closes the routes whose restrictions it does not know, and serves all others."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing
 from types import SimpleNamespace

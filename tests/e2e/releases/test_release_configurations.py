@@ -6,8 +6,6 @@ addresses, ports, node names or secrets are listed once, under the oldest releas
 an agent cannot start with that configuration alone.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

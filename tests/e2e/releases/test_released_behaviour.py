@@ -1,7 +1,5 @@
 """Behaviour that programs rely on, and that a replay cannot record."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Earlier releases can read the data that this version writes to disk and sends to servers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

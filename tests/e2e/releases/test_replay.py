@@ -1,7 +1,5 @@
 """This version does what each recorded release did, and the recordings cover every command and route."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

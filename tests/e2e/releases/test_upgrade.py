@@ -4,8 +4,6 @@ Clients write and ask all the time: nothing that was acknowledged may be lost, n
 but what is upgraded.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

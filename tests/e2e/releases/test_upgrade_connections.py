@@ -1,7 +1,5 @@
 """An upgrade of the agent, and the reload of its proxies, close no open connection."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import sys

@@ -1,7 +1,5 @@
 """A secured cluster that an earlier release has filled keeps its data and its protection through an upgrade."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from contextlib import closing

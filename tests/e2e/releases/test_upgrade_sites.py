@@ -1,7 +1,5 @@
 """Linked sites keep replicating through an upgrade."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

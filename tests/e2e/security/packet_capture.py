@@ -6,8 +6,6 @@ Prints a JSON object: {frames, bytes, clear: [plaintext that was seen], ports: {
 sent data to an unauthenticated client]}. `test_packet_capture.py` runs it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

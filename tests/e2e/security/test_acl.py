@@ -1,7 +1,5 @@
 """A cluster with default-deny ACLs: revoked permissions take effect everywhere at once."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import Counter

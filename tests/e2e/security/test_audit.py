@@ -1,7 +1,5 @@
 """`rostra audit` on a server with ACLs, and resetting the ACL bootstrap."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

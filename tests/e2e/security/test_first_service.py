@@ -1,7 +1,5 @@
 """A first service on a cluster with ACLs: its token, and what an operator sees when something is refused."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Foreign web pages in Chromium, against an agent without ACLs on loopback."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """HTTPS with certificates from `rostra tls`, rotated while the agent runs."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import ssl
@@ -91,7 +89,7 @@ def speaks_1_2(agent: Agent, port: int) -> bool:
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     try:
         certificate(agent, port, context)
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """`rostra init` and join tokens: a cluster that has ACLs from the first command, and which nodes may join it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

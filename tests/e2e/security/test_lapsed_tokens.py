@@ -1,7 +1,5 @@
 """A failed instance leaves service whatever became of its token or the agent's, and returns with a working one."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

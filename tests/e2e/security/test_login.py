@@ -3,8 +3,6 @@
 The other `rostra acl` commands and `rostra session` run against the same agent with ACLs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A cluster that uses join tokens starts again after all its certificates have expired."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

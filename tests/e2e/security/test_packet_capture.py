@@ -1,7 +1,5 @@
 """A cluster with ACLs reveals nothing to a packet capture or a port scan."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Every such connection is closed within a time limit, logging is throttled, and nothing else happens.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import os

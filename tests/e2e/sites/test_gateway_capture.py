@@ -1,7 +1,5 @@
 """A packet capture at the mesh gateways of two federated datacenters with ACLs shows no application bytes."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

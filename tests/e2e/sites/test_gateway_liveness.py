@@ -1,7 +1,5 @@
 """The built-in mesh gateway detects a site that has gone without closing its connections."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from contextlib import ExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """A link through a mesh gateway, and calls to a site whose gateways dial out, with real agents."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """`rostra link`, `join -wan` and their settings, with real agents."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

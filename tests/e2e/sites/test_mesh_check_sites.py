@@ -4,8 +4,6 @@
 order: each repairs or breaks one step.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Calls to a peer through the mesh gateways of both sites: those that the agents run, and Envoy."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -3,8 +3,6 @@
 The tests run in order: the last ones stop the primary.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Peering between real agents: the commands, the HTTP API, `?peer=`, DNS and prepared queries."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A secondary that loses its primary, with real agents and the CLI."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from functools import partial

@@ -1,7 +1,5 @@
 """A primary is rebuilt from a snapshot that lacks a revocation, which its secondary has."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -1,7 +1,5 @@
 """A secondary datacenter with real agents: nodes join it, and it is rebuilt after it loses its server."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Calls to a federated datacenter and to a peer, from the built-in proxy and from Envoy, with real agents."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import signal

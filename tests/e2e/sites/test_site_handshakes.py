@@ -1,7 +1,5 @@
 """A real Envoy, configured with the compiled public listener, and the certificates of other sites."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -1,7 +1,5 @@
 """A deny, and the removal of an export or a peering, end a peer's calls on open connections, at both proxies."""
 
-from __future__ import annotations
-
 import http.client
 import ssl
 from collections.abc import Callable, Iterator
@@ -57,7 +55,7 @@ class Peered:
 def is_served(connection: http.client.HTTPConnection) -> bool:
     try:
         return ask(connection).status == 200
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
 
 

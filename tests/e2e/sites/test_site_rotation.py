@@ -1,7 +1,5 @@
 """Two peers rotate their mesh roots while each calls the other through built-in proxies."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The real Envoy accepts the resources of all config entries that a write accepts."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A real Envoy matches literal text in any script, and a stored rule that it cannot compile harms only itself."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """A client that leaves rolls no canary back. Nor does a deny, even if the caller's token may not read intentions."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A client that cancels calls harms no other call, and its cancellations are no failures. The client is grpcio."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import threading

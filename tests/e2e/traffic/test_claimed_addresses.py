@@ -1,7 +1,5 @@
 """Nothing at a gateway sees the destination that an unlisted peer claims in a PROXY header."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 from contextlib import closing, suppress

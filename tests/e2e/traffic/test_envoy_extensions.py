@@ -1,7 +1,5 @@
 """The arguments and diagnostics of Envoy extensions. test_protective_fields.py sends traffic through each proxy."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import closing
 from functools import partial

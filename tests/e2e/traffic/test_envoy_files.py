@@ -1,7 +1,5 @@
 """Certificate, key, CA and JWKS files are followed however they are replaced, and unusable ones do no harm."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

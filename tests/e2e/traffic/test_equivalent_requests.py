@@ -1,7 +1,5 @@
 """With a real Envoy: rules cover the other forms of their requests, and paths change only for a rule."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Extensions in a real Envoy: what they know about a call, and what happens to a sidecar when they fail."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from types import SimpleNamespace

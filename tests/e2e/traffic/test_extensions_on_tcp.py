@@ -1,7 +1,5 @@
 """A listener that cannot run its authorization serves nobody, even if the write was not refused."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

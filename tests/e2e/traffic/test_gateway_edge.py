@@ -1,7 +1,5 @@
 """API and ingress gateways at the edge of a network, with a real Envoy."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

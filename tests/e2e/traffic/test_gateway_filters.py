@@ -1,7 +1,5 @@
 """CORS, client networks, size limits and compression of an API gateway's routes, with a real Envoy."""
 
-from __future__ import annotations
-
 import gzip
 import http.client
 import json

@@ -1,7 +1,5 @@
 """`Defaults` of an api-gateway and `Limits` of a tcp-route, with a real Envoy."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack, closing
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tokens and gateways with real Envoys, by the examples of docs/guides/traffic.md."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

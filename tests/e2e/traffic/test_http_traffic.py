@@ -1,7 +1,5 @@
 """With a real Envoy: optional upgrades, load balancers, affinity across splits, long streams, and HTTP/2 over TLS."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

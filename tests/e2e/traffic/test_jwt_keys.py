@@ -1,7 +1,5 @@
 """With a real Envoy: sidecars and gateways follow the keys of a jwt-provider, and never lose the last good ones."""
 
-from __future__ import annotations
-
 import http.client
 import secrets
 import signal

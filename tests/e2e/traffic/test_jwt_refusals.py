@@ -1,7 +1,5 @@
 """With a real Envoy: which tokens and preflights pass, and how each refusal is explained and counted."""
 
-from __future__ import annotations
-
 import base64
 import json
 import socket

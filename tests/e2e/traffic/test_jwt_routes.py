@@ -1,7 +1,5 @@
 """With a real Envoy: a JWT rule affects only its own requests, and outlasts an outage of the identity provider."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

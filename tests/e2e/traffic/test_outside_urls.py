@@ -1,7 +1,5 @@
 """A server behind a terminating gateway gets its own scheme, host and port."""
 
-from __future__ import annotations
-
 import json
 import socketserver
 import ssl

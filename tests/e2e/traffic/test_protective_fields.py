@@ -4,8 +4,6 @@ each proxy that claims it.
 That traffic passes without the field. With the field it is stopped, while permitted traffic still passes.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 from collections import defaultdict

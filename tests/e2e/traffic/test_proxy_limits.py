@@ -1,7 +1,5 @@
 """Envoy has no limit that nobody chose, and a limit that is reached is named (docs/reference/proxy-limits.md)."""
 
-from __future__ import annotations
-
 import http.client
 import resource
 import socket

@@ -1,7 +1,5 @@
 """With real proxies, a setting is applied, refused or reported."""
 
-from __future__ import annotations
-
 import json
 import socket
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """With a real Envoy: how often a request reaches an application that loses its connection, on each kind of path."""
 
-from __future__ import annotations
-
 import re
 import socketserver
 from collections import Counter

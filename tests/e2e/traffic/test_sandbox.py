@@ -1,7 +1,5 @@
 """A real Envoy under `MemoryDenyWriteExecute=yes`, as `rostra-proxies.service` runs it."""
 
-from __future__ import annotations
-
 import base64
 import json
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Traffic through real Envoys that an agent runs: the examples of the traffic guides, and related commands."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Intentions as a real Envoy enforces them, held against `acl/`, which defines them."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Bursts of POSTs that arrive just as a server closes its idle connections."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """An HTTP client that sends exact bytes, and keeps what libraries hide: interim responses, trailers and spelling."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import socket

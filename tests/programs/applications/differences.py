@@ -1,7 +1,5 @@
 """The differences that the mesh may cause. Each name is a row of `docs/reference/applications.md`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The exchanges of the differential suite. Each takes a server's address, and returns what both ends saw."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

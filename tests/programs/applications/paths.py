@@ -1,7 +1,5 @@
 """Every path from a client through the mesh to a server, with default settings."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

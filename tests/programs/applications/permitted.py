@@ -1,7 +1,5 @@
 """Compare a scripted exchange through the mesh with the direct one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

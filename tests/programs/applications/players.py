@@ -1,7 +1,5 @@
 """A client and a server that follow a script. They use bare sockets, so that no library buffers, retries or closes."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct
@@ -100,7 +98,7 @@ class Connection:
                     paused += 1
                 if 0 <= enough <= size:
                     return Body(enough, "cut" if is_intact else "other bytes")
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             end = "cut"
         return Body(size, end if is_intact else "other bytes")
 

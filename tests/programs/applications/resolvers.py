@@ -1,7 +1,5 @@
 """Draw services with their resolvers, and set up every path to them at two peered sites."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial

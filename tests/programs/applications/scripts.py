@@ -1,7 +1,5 @@
 """Draw scripts for HTTP exchanges. A script says what each end sends, when it pauses, and how the exchange ends."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from random import Random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Real servers with their default settings, on loopback. Their applications are in `served/`."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

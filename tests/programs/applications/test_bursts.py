@@ -1,7 +1,5 @@
 """No POST is lost or repeated when a server closes connections. `test_differences.py` has the short form."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.programs.applications.bursts import BURST_PATHS, BURST_SIZE, KEEP_ALIVE_S, check_bursts

@@ -3,8 +3,6 @@
 If an exchange fails, fix the difference. If that is impossible, add it to `differences.py` and to the manual.
 """
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache

@@ -4,8 +4,6 @@ Each service has two instances, which are replaced in turn. A successor starts w
 requests, and has the same upstream port. The callers are on another node.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import signal

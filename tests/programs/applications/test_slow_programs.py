@@ -1,7 +1,5 @@
 """Real programs take as long as they need, on every path through the mesh with default settings."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable

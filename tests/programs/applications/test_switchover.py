@@ -1,7 +1,5 @@
 """Pooled clients follow a real Redis switchover with `CloseStaleConnections`. Run with `-s` to see the times."""
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import ExitStack, closing, suppress

@@ -5,8 +5,6 @@ generated resolvers. If a script fails, fix the difference. If Envoy cannot do b
 the manual.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Small clients of the HTTP API and of DNS, which check each response. They know only Consul's ports and tokens."""
 
-from __future__ import annotations
-
 import base64
 import bisect
 import threading

@@ -1,7 +1,5 @@
 """The Consul cluster that is migrated, and the Rostra cluster beside it on the same hosts."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -4,8 +4,6 @@ No lock may have two running holders, no healthy instance may leave DNS, no fail
 may be lost, and the way back must stay open. The hosts have no systemd: a reboot kills and starts their processes.
 """
 
-from __future__ import annotations
-
 import signal
 from argparse import Namespace
 from collections.abc import Callable, Iterator

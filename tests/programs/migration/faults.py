@@ -1,7 +1,5 @@
 """Kills either cluster's leader, and cuts off a host: in a settled phase, and while the home changes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The hosts of the form `events`, with both clusters and the light workload."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

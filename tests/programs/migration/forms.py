@@ -1,7 +1,5 @@
 """Runs a form of `run.py` as a test. The forms are spread over several test files, so that they can run together."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

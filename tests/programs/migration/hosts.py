@@ -1,20 +1,16 @@
 """The hosts of the run. Each has its own network namespace, so programs use their default ports."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import select
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.isolation import in_namespace
 from tests.support.network import Network
 from tests.support.processes import Answer, Done, Process, Processes, eventually, run
-
-T = TypeVar("T")
 
 #: Consul's ports, which all applications use from start to end.
 HTTP_PORT = 8500
@@ -23,7 +19,7 @@ DNS_PORT = 8600
 WAIT_S = 30
 
 
-def wait_until(what: str, look: Callable[[], T]) -> T:
+def wait_until[T](what: str, look: Callable[[], T]) -> T:
     return eventually(what, look, WAIT_S, every_s=0.2)
 
 
@@ -68,7 +64,7 @@ class Host:
         #: The latest process of each program.
         self.programs: dict[str, Process] = {}
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         return in_namespace(self.name, function)
 
     def write(self, name: str, content: Any) -> Path:

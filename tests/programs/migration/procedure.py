@@ -1,7 +1,5 @@
 """The operator's commands, as docs/get-started/migrate.md gives them."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import Any

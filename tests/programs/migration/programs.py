@@ -1,7 +1,5 @@
 """The real programs that run through the migration. None is reconfigured, and no lock holder is restarted."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Runs the clients' calls in threads, and records what they see."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 import time

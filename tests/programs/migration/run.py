@@ -7,8 +7,6 @@ Needs root and ROSTRA_CONSUL_BIN. Everything runs in private namespaces with no 
 was broken.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import shutil

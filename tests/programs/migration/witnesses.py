@@ -1,7 +1,5 @@
 """The light workload of the form `events`. Unlike `workload.py`, it expects hosts to restart, appear and disappear."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

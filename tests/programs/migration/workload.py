@@ -3,8 +3,6 @@
 The first client holds the locks, the second has the standbys, and a third runs Nomad.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any

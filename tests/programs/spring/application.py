@@ -1,7 +1,5 @@
 """The Spring Boot application in `project/`, with the settings and the policy of the guide."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Three servers and two clients from `rostra init`. They have the default ports, so they need a network namespace."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.processes import ROSTRA, Api, Process, Processes, eventually, new_host

@@ -3,8 +3,6 @@
 `web` (Boot 3) and `api` (Boot 4) run on two hosts, and call each other.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

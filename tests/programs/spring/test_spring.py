@@ -1,7 +1,5 @@
 """Spring Cloud Consul in both generations: registration, discovery, configuration and recovery."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -4,8 +4,6 @@ Its reads and watches are the real `RemoteResults`. Like the clients of one clus
 sequence number until it knows the outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import Coroutine

@@ -1,7 +1,5 @@
 """The faults of a run with several sites: those of one cluster, and those between a site and the others."""
 
-from __future__ import annotations
-
 from tests.sim.faults import Faults
 from tests.sim.links.site import Site
 

@@ -1,7 +1,5 @@
 """A simulated site of one server, which an operator can upgrade, back up, restore and rebuild."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import NamedTuple
 

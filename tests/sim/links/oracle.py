@@ -4,8 +4,6 @@ A write is recognized by a *marker*, a text in its arguments that no other write
 is noticed even if a hop has changed its client ID or sequence number.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple

@@ -14,8 +14,6 @@ An upgrade raises the feature level, and runs no older code. A seed also fails u
   primary.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from itertools import count
 

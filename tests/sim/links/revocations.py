@@ -3,8 +3,6 @@
 A token that was blocked at a site stays refused there, whatever happens to it. Only the loss of that site ends a block.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 
 from rostra.server.node.authorizers import AclSettings, TokenAuthorizers

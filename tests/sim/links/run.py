@@ -7,8 +7,6 @@ python -m tests.sim.links.run --seed 17              seed 17 again, with a trace
 python -m tests.sim.links.run --seeds 100 --seed 17 --scenario procedures
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import hashlib

@@ -13,8 +13,6 @@ A seed also fails unless:
   token separately.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

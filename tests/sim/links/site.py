@@ -4,8 +4,6 @@ TLS is left out, as within a cluster: the acceptor of a connection knows the dia
 server name that the dialler would have sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

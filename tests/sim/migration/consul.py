@@ -4,8 +4,6 @@ It has no lock delays and no TTLs. `tests/e2e/migration/test_migrate_live.py` ru
 Consul.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

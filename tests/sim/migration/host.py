@@ -1,7 +1,5 @@
 """A simulated fronted host: the agent's real `Home`, and a client that increments a counter with compare-and-set."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from base64 import b64decode, b64encode

@@ -4,8 +4,6 @@ Besides the faults of one cluster, hosts are cut off, and Consul loses its leade
 holds are hit by a fault. The oracle checks that the keys never have two homes, and that no increment is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

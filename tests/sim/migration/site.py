@@ -1,7 +1,5 @@
 """A simulated cluster whose leader runs the real coordinator of a migration, and the oracle that watches both homes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The exit status is 1 if a seed fails. The first failure is shrunk to the events that it needs.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """Readers and operators' actions, which `tests/support/generated/` draws from the route table."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

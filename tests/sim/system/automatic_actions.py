@@ -1,7 +1,5 @@
 """The rows of docs/reference/automatic-actions.md: how a run shows that each has acted, or why it cannot."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Blocking HTTP and DNS clients for simulated threads. They are minimal, because they run for every request."""
 
-from __future__ import annotations
-
 import errno
 import json
 import math

@@ -3,8 +3,6 @@
 The operator follows the pages of docs/operate/ with the real commands, and repeats a step that another fault breaks.
 """
 
-from __future__ import annotations
-
 import random
 import signal
 from collections.abc import Callable, Iterator

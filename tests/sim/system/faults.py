@@ -1,7 +1,5 @@
 """The kinds of fault. Each runs in a thread of its own, and returns when it has ended."""
 
-from __future__ import annotations
-
 import math
 import random
 import signal

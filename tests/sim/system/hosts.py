@@ -1,7 +1,5 @@
 """A host as Ansible installs it: its configuration, its units, and the applications that it runs."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

@@ -5,8 +5,6 @@ several events within seconds, which are aimed at one host, at its server or at 
 locks*: their faults are long, and are of the kinds that endanger a lock.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The oracles that need the whole cluster: it recovers by itself, and `rostra doctor` tells the truth meanwhile."""
 
-from __future__ import annotations
-
 import json
 import math
 import threading

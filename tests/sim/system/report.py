@@ -1,7 +1,5 @@
 """Sums up runs: what happened, what was excused, and what never happened."""
 
-from __future__ import annotations
-
 import textwrap
 from collections import Counter
 from collections.abc import Iterable, Sequence

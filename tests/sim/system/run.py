@@ -1,7 +1,5 @@
 """Runs one plan: starts the sites and the workloads, injects the events, and waits for the recovery."""
 
-from __future__ import annotations
-
 import io
 import random
 import sys

@@ -1,7 +1,5 @@
 """Removes the events that a failure does not need, and describes what is left."""
 
-from __future__ import annotations
-
 import textwrap
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`make sim-system` in CI, and the rules that keep its generator complete."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """systemd, as the shipped units use it: readiness, restarts, the watchdog and the store of descriptors."""
 
-from __future__ import annotations
-
 import math
 import re
 import shutil

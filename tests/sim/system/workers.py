@@ -1,7 +1,5 @@
 """Runs plans in forked processes, so that each run starts from the same memory."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import shutil

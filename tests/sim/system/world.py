@@ -1,7 +1,5 @@
 """The simulated sites, what the oracles know about them, and the record of a run."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import itertools

@@ -4,8 +4,6 @@ A running cluster reaches many of these states only after hours, or with other c
 release, and a command that the release does not know is left out. A new replay rule needs a step here that it affects.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A release, built from its commit, and its running nodes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Fills real nodes of a release, and kills them. `archive.py` lists the scenes."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Service tokens whose permissions a test can revoke."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import count
 from typing import Any

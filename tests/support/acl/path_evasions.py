@@ -1,7 +1,5 @@
 """Spellings of a request path that must not evade an intention."""
 
-from __future__ import annotations
-
 from itertools import product
 
 #: Ways to reach the root, and ways to say `admin/keys` from there.

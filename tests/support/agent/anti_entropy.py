@@ -1,7 +1,5 @@
 """An agent's local state with anti-entropy, over a plain store."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

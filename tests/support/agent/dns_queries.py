@@ -1,7 +1,5 @@
 """A fake prepared query for the DNS resolver."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

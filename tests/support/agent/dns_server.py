@@ -1,7 +1,5 @@
 """A DNS server on a free port, and a UDP client for it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

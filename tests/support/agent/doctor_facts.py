@@ -1,7 +1,5 @@
 """The facts that `rostra doctor` collects on a healthy host."""
 
-from __future__ import annotations
-
 import stat
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """An agent's local services and checks, without servers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The watched data from which an agent resolves upstreams at other sites."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.agent.proxycfg.sites import Sites

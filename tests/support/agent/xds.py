@@ -1,7 +1,5 @@
 """A sample proxy snapshot and upstreams, from which xDS resources are compiled."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.agent.xds.traffic import Outbound

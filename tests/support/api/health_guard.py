@@ -1,7 +1,5 @@
 """An HTTP API whose health guard holds back a failure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

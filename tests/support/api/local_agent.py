@@ -1,7 +1,5 @@
 """The routes of `/v1/agent/` over an agent's local state."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

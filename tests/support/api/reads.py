@@ -1,7 +1,5 @@
 """Clients for repeated reads on one connection, and for blocking queries."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

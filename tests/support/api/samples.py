@@ -1,7 +1,5 @@
 """A sample CA root and catalog registration for tests of the HTTP API."""
 
-from __future__ import annotations
-
 from tests.support.store_servers import CLUSTER
 
 PEM = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n"

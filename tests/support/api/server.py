@@ -1,7 +1,5 @@
 """An agent's HTTP server on port 0 over a plain store, and a client for it."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

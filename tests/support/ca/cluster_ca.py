@@ -1,7 +1,5 @@
 """The progress of a cluster CA rotation, and node certificates with a chosen issuer and lifetime."""
 
-from __future__ import annotations
-
 import time
 
 from rostra.runtime.tls.identity import NodeIdentity

@@ -1,7 +1,5 @@
 """Sample roots of the mesh CA for the state machine."""
 
-from __future__ import annotations
-
 
 def root(root_id: str, **fields):
     return {

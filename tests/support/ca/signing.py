@@ -1,7 +1,5 @@
 """Requests leaf certificates from in-process servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.runtime.tls.contexts import create_csr

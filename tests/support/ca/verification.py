@@ -1,7 +1,5 @@
 """Verifies a leaf certificate against a trust bundle."""
 
-from __future__ import annotations
-
 import datetime
 
 from cryptography import x509

@@ -1,7 +1,5 @@
 """Decides which function calls count towards the cost of a request."""
 
-from __future__ import annotations
-
 #: The modules whose work is counted. The others keep connections and Raft going, at a rate that depends on time.
 COUNTED = (
     "/server/state/",

@@ -1,7 +1,5 @@
 """Client nodes that connect to in-process servers over TLS."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Separates a command's output from the log of the in-process cluster, which shares its stderr."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Identities, connections and member rows of client agents that enroll with in-process servers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Faults of in-process servers, such as isolation and invalid certificates, and the conditions that report them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

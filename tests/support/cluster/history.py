@@ -1,7 +1,5 @@
 """Reaches the history of an in-process cluster through the HTTP API and the CLI."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Awaitable, Callable

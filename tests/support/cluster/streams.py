@@ -1,7 +1,5 @@
 """Input for the byte streams between agents and servers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 

@@ -1,7 +1,5 @@
 """Sends the same requests to an in-process HTTP API and to a real Consul, and compares the responses."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks the same permissions with Rostra's authorizer and with a real Consul."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Sends the requests of `http_beside_consul/*.txt` to a real Consul and to an agent, and compares the responses."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Iterator

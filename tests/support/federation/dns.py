@@ -1,7 +1,5 @@
 """DNS queries for the services of another site."""
 
-from __future__ import annotations
-
 import dnslib
 
 from rostra.dns.resolver import Resolver

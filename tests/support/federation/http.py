@@ -1,7 +1,5 @@
 """Two linked in-process sites, with an HTTP API at the first."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

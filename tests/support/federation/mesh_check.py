@@ -1,7 +1,5 @@
 """Services at real sites, and what `rostra mesh check` reports about them."""
 
-from __future__ import annotations
-
 import io
 from contextlib import redirect_stdout
 

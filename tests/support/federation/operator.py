@@ -1,7 +1,5 @@
 """Makes and removes links between in-process sites, as an operator does."""
 
-from __future__ import annotations
-
 import base64
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Two linked in-process sites, of which one reads and watches the other's data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

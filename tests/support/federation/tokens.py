@@ -1,7 +1,5 @@
 """Creates and tries ACL tokens at real sites."""
 
-from __future__ import annotations
-
 from tests.support.hosts.init import Host
 from tests.support.hosts.rebuild import api_of
 

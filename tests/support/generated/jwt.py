@@ -1,7 +1,5 @@
 """A JWT that does not expire, and the key that verifies it, for generated logins."""
 
-from __future__ import annotations
-
 import base64
 
 from cryptography.hazmat.primitives import hashes, serialization

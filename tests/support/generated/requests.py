@@ -4,8 +4,6 @@ A route takes part by itself: its placeholders and parameters get the values of 
 that needs more has examples in `examples.txt`, and one that cannot succeed has a reason in `EXCLUDED`.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import random

@@ -3,8 +3,6 @@
 A new switch, number or duration takes part by itself. Any other setting needs `VALUES`, or a reason in `EXCLUDED`.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Mapping

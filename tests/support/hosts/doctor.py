@@ -1,7 +1,5 @@
 """Prerequisites and certificate files for tests of `rostra doctor`."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A new cluster with ACLs, on which an operator sets up a first service."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any

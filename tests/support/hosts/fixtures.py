@@ -1,7 +1,5 @@
 """Fixtures that own real processes, and stop them when a test or module ends."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

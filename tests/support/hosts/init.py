@@ -1,7 +1,5 @@
 """Hosts that form a cluster with `rostra init` and join tokens."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds a real Prometheus, and reads its targets."""
 
-from __future__ import annotations
-
 import shutil
 from typing import Any
 

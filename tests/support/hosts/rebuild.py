@@ -1,7 +1,5 @@
 """Rebuilds a cluster from a snapshot with the CLI."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs `rostra tls`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Packages of this checkout. The pytest processes of one run build each once, in the directory ROSTRA_BUILDS."""
 
-from __future__ import annotations
-
 import atexit
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Installs the Ansible collection and its wheels for the lab, and runs its playbooks."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Lab hosts that run Consul, ready for a migration."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import uuid

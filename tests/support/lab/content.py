@@ -1,7 +1,5 @@
 """Runs the code of the module `rostra_content` in this process, with the `rostra` command that it calls."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import io

@@ -1,7 +1,5 @@
 """Intentions with HTTP permissions in the lab, and a request that tests them."""
 
-from __future__ import annotations
-
 #: Prints the status of a request to the upstream, and the intention that denied it. Only Envoy sets that header.
 ASK = """
 import http.client, sys

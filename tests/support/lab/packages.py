@@ -1,7 +1,5 @@
 """The packages for the lab's hosts: the wheels of a release, and the Debian package."""
 
-from __future__ import annotations
-
 import zipfile
 from pathlib import Path
 

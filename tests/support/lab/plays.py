@@ -1,7 +1,5 @@
 """Runs plays on an installed cluster, and checks their outcome."""
 
-from __future__ import annotations
-
 
 def play(ansible, *words):
     done = ansible.play(*words)

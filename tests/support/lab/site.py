@@ -1,7 +1,5 @@
 """The servers, applications and load of the lab's cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The built-in mesh gateway on a thread, with real sockets."""
 
-from __future__ import annotations
-
 import io
 import json
 import socket

@@ -1,7 +1,5 @@
 """Built-in proxies and their applications on loopback ports, each on its own thread."""
 
-from __future__ import annotations
-
 import io
 import socket
 import threading

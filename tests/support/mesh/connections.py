@@ -1,7 +1,5 @@
 """Tells whether a connection through the mesh still works or was closed."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 

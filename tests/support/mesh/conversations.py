@@ -1,7 +1,5 @@
 """Generate TCP conversations, and play both sides of one over any path."""
 
-from __future__ import annotations
-
 import fcntl
 import select
 import socket

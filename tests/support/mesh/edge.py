@@ -1,7 +1,5 @@
 """API gateways in front of an application that reports what it gets, for the tests of the routes' filters."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import threading

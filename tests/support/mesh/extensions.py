@@ -1,7 +1,5 @@
 """Configures Envoy extensions, and observes their failures."""
 
-from __future__ import annotations
-
 from tests.support.mesh_entries import entry
 from tests.support.traffic import ask, status
 

@@ -1,7 +1,5 @@
 """A site whose Envoys read certificates, keys and CAs from files."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Signed JWTs, their key sets, and the routes that require them."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

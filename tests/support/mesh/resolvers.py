@@ -1,7 +1,5 @@
 """Generate the resolvers and limits with which a TCP caller reaches an application, and set them up."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Writes configuration entries, and observes which instances an upstream reaches."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import suppress

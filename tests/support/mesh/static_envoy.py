@@ -1,7 +1,5 @@
 """Compile config entries for each kind of proxy, and give the resources to a real Envoy in its bootstrap file."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -4,8 +4,6 @@ A path is written as its hops: the caller's proxy or gateway, any mesh gateway, 
 The suffix `-unix` means that the application at that end uses a Unix socket.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import tempfile

@@ -1,7 +1,5 @@
 """Three hosts on one switch, each a network namespace."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Two services with sidecars on one agent: web calls api."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Generate sets of valid config entries with unusual text and numbers, from the tables of their fields."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator

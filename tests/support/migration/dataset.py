@@ -1,7 +1,5 @@
 """Data of every kind for a migration, and the reads that compare both sides."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

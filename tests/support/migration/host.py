@@ -1,7 +1,5 @@
 """One host with a real Consul agent and a Rostra agent, in a network namespace."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

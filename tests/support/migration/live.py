@@ -1,7 +1,5 @@
 """The servers of a live migration from a real Consul, with a simulated host."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -1,7 +1,5 @@
 """Requests to both sides of a migration: a real Consul and a Rostra cluster, both with ACLs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

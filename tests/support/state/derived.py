@@ -3,8 +3,6 @@
 The comparison follows all attributes of `Tables`, so it covers a new table or index without a change here.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Instances and outages that trigger the health guard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes and restores that add versions to the history."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

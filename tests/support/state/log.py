@@ -1,7 +1,5 @@
 """A store with its log: commands are applied as the bytes that a server would replicate."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Dumps a state, and restores it in place of another."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rostra.server.state.discovery.catalog import Nodes, ServiceNames

@@ -1,8 +1,6 @@
 """A sample of each command of the state machine."""
 
-from __future__ import annotations
-
-import inspect
+from annotationlib import Format, get_annotations
 from collections import ChainMap
 from typing import Any
 
@@ -40,8 +38,8 @@ from rostra.server.state.transfer import migration, recovery_key, restore
 def sample(cls):
     values: dict[str, Any] = {"str": "x", "bytes": b"x", "int": 1, "bool": True}
     values |= {"Writer": ("x", "x", 1), "Position": (("x", "x", 1), 1)}
-    annotations = ChainMap(*map(inspect.get_annotations, cls.__mro__))
-    types = {f.name: str(annotations[f.name]) for f in structs.fields(cls) if f.required}
+    annotations = ChainMap(*(get_annotations(base, format=Format.STRING) for base in cls.__mro__))
+    types = {f.name: annotations[f.name] for f in structs.fields(cls) if f.required}
     if cls is Transact:
         return transact([DeleteKey("x")])
     return cls(**{name: values.get(kind, () if kind.startswith("tuple") else {}) for name, kind in types.items()})

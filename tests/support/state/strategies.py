@@ -1,7 +1,5 @@
 """Hypothesis strategies for commands and for sequences of them."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from rostra.server.state.discovery.catalog import Deregister, Register

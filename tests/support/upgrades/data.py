@@ -1,7 +1,5 @@
 """Fills a cluster with each kind of object, and compares its data before and after an upgrade."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """A cluster of an earlier release under load, for upgrades node by node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 

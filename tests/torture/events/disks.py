@@ -1,7 +1,5 @@
 """Slow, hung and full disks."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 

@@ -1,7 +1,5 @@
 """Another team's writes: unusual entries, entries that Envoy rejects, and large deletions. They touch no probe."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

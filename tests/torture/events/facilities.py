@@ -1,7 +1,5 @@
 """Faults of a host's resolver, log reader and clock."""
 
-from __future__ import annotations
-
 import time
 from email.utils import parsedate_to_datetime
 

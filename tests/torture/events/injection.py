@@ -1,7 +1,5 @@
 """The registry of the kinds of event, and the context in which one is injected."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading
@@ -9,7 +7,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from tests.support.processes import NotYet, eventually
 from tests.support.waiting import PATIENCE
@@ -17,8 +14,6 @@ from tests.torture.applications import Applications
 from tests.torture.fleet import CLIENTS, SECONDARY, Fleet, FleetHost
 from tests.torture.reach import Part
 from tests.torture.workloads import Workloads
-
-T = TypeVar("T")
 
 #: Roles, which a round resolves to hosts at its start. The name of a client or of the secondary is a role too.
 LEADER = "leader"
@@ -88,7 +83,7 @@ class Injection:
         finally:
             self.stage.sick_servers.pop(self.host.name, None)
 
-    def prove(self, what: str, look: Callable[[], T], within_s: float = 30.0) -> T:
+    def prove[T](self, what: str, look: Callable[[], T], within_s: float = 30.0) -> T:
         """Wait for evidence that the event took effect. Raises NoEffect."""
         try:
             return eventually(what, look, within_s / PATIENCE, every_s=0.2)

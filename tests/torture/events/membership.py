@@ -1,7 +1,5 @@
 """A client's removal and return, and its revocation and rebuild."""
 
-from __future__ import annotations
-
 from tests.support.processes import eventually
 from tests.torture.events.injection import Injection, kind
 from tests.torture.events.processes import power_off, power_on

@@ -1,7 +1,5 @@
 """Full, partial and one-way partitions, and packet loss."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

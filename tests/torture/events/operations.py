@@ -1,7 +1,5 @@
 """Operators' actions: restarts, reloads, an upgrade, a restore, a rotation and a deployment."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

@@ -1,7 +1,5 @@
 """Crashes, freezes and reboots. The units bring a crashed process back."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Sequence

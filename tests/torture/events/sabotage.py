@@ -1,7 +1,5 @@
 """An event that no seed draws. It really breaks every promise, to show that each oracle can fail."""
 
-from __future__ import annotations
-
 from tests.support.network import between
 from tests.torture.events.injection import Injection, kind
 from tests.torture.fleet import CLIENTS

@@ -1,7 +1,5 @@
 """Validation and mapping of JWT claims. tests/e2e compares the messages with Consul's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """An authorizer over several compiled policies decides like a search of all their rules together."""
 
-from __future__ import annotations
-
 import random
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Intentions for requests: the order of permissions, headers, claims, and paths that try to slip past a deny."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Random policies: does a token with them get the same answers here and from a real Consul 1.8.7?"""
 
-from __future__ import annotations
-
 import json
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """The grants of policy rules, and the warnings about rules that have no effect."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

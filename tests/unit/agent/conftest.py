@@ -1,7 +1,5 @@
 """A whole HTTP server on port 0 over a plain Store, and a raw client in a thread."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 

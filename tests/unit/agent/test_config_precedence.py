@@ -47,7 +47,7 @@ CANDIDATES = (True, False, "allow", "deny", "sealed", "TLSv1_2", "TLSv1_3", {"X-
 def accepts(kind, value):
     try:
         kind.read(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """A client's use of a join token whose cluster CA is older than the one that it trusts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Closing the denied connections that Envoy reports, and the setting `proxy.tcp_engine`."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

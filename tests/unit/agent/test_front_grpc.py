@@ -1,7 +1,5 @@
 """The proxies of an attached host that block `finalize`, and the conditions for moving its gRPC ports."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 

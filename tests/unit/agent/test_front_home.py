@@ -1,7 +1,5 @@
 """The safety rule of a fronted agent, and the indexes of its watchers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

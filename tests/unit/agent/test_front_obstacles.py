@@ -1,7 +1,5 @@
 """The obstacles that `rehearse` and `front` share, and the attachment's format."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A hung disk delays no deny, token or registration for longer than a grace period, and gets them all afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Test which nodes may start with an expired certificate."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

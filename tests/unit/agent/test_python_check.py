@@ -1,7 +1,5 @@
 """A Python that lacks what a server needs is refused before anything starts."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.processes import ROSTRA, run

@@ -1,7 +1,5 @@
 """Earlier releases ignored the reconnect timeouts, so no value stops an agent."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Configuration reloads are atomic, and keep what was registered over HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clients wait for a starting agent only if none can hold a lock, or until the previous agent's deadline."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

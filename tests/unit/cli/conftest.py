@@ -54,8 +54,8 @@ def child_environment() -> dict[str, str]:
 
 
 @pytest.fixture
-def rostra_process(child_environment: dict[str, str]) -> Callable[..., "subprocess.Popen[bytes]"]:
-    def start(*words: str, **options: Any) -> "subprocess.Popen[bytes]":
+def rostra_process(child_environment: dict[str, str]) -> Callable[..., subprocess.Popen[bytes]]:
+    def start(*words: str, **options: Any) -> subprocess.Popen[bytes]:
         code = "import sys; from rostra.cli.main import main; sys.exit(main())"
         env = {**options.pop("env", os.environ), "PYTHONPATH": child_environment["PYTHONPATH"]}
         return subprocess.Popen([sys.executable, "-c", code, *words], env=env, **options)

@@ -1,7 +1,5 @@
 """One ordinary mistake in a directory of entries never makes `config apply` delete more than it would without it."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

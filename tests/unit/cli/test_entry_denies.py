@@ -1,7 +1,5 @@
 """For any files and any denies of other writers, `config apply` allows no call that one of those denies refused."""
 
-from __future__ import annotations
-
 from itertools import product
 from random import Random
 

@@ -1,7 +1,5 @@
 """The owner of configuration entries in `rostra config apply` and `diff`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An empty or ignored argument never widens a command."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Iterator

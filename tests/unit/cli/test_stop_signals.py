@@ -1,7 +1,5 @@
 """A signal that stops a command leaves no partial file."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

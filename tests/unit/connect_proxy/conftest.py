@@ -1,7 +1,5 @@
 """A mesh of real proxies on ephemeral loopback ports, each on a thread of its own, with real certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

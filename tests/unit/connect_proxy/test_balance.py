@@ -1,7 +1,5 @@
 """The choice of endpoints: tables and a seeded crowd."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

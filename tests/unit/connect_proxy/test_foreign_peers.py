@@ -1,7 +1,5 @@
 """The other side is not ours: openssl, Envoy and Consul's own proxy, each as client and as server."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

@@ -1,7 +1,5 @@
 """The built-in mesh gateway with real sockets, between a client and endpoints that only echo its ClientHello."""
 
-from __future__ import annotations
-
 import io
 import random
 import socket

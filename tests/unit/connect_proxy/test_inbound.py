@@ -1,7 +1,5 @@
 """Authorization of inbound connections by a snapshot's intentions, in every order of precedence."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.connect_proxy.inbound import Inbound, decide

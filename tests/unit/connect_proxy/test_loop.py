@@ -1,7 +1,5 @@
 """The proxy's loop."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Closing a native service's open connections when their callers are reauthorized."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.acl.intention import KEEP

@@ -1,7 +1,5 @@
 """Failover between the priorities of an upstream that leads to other sites."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from types import SimpleNamespace

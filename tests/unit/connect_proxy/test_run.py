@@ -1,7 +1,5 @@
 """The program: flags, signals, the lifeline, what it imports and what it weighs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Two real proxies between a client and an application: what users see."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

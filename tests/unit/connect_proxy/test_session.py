@@ -1,7 +1,5 @@
 """The session machine, event by event."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.connect_proxy.session import (

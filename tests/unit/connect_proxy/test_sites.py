@@ -1,7 +1,5 @@
 """The built-in proxy and the certificates of other sites, with real handshakes."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor

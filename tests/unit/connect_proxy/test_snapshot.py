@@ -1,7 +1,5 @@
 """The snapshot: a document in, a checked value out, and back."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Snapshots from an agent: a small HTTP server that blocks, forgets, restarts and misbehaves."""
 
-from __future__ import annotations
-
 import http.server
 import io
 import json

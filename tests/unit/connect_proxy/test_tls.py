@@ -1,7 +1,5 @@
 """The TLS layer without sockets: two channels and bytes carried by hand."""
 
-from __future__ import annotations
-
 import ssl
 import time
 

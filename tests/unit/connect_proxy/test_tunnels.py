@@ -1,7 +1,5 @@
 """Tunnels between two built-in mesh gateways, and links through one. Each gateway runs in a thread."""
 
-from __future__ import annotations
-
 import io
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """A catalog in memory behind the DNS port, and questions and answers read by an independent library (dnslib)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

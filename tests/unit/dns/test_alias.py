@@ -1,7 +1,5 @@
 """Host names for addresses: what stands behind them is in the same answer, from our zone and from recursors."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

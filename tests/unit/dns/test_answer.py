@@ -1,7 +1,5 @@
 """From values to records: health, tags, addresses, TTLs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

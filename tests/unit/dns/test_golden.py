@@ -1,7 +1,5 @@
 """Our answers beside those of Consul 1.8.7 to the same questions over the same catalog; every difference is named."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

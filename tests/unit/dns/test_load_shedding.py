@@ -19,7 +19,7 @@ class Socket:
         self.now = self.now + after_s
         return "".join(filter(self.backlog.admits, senders))
 
-    def flooded(self) -> "Socket":
+    def flooded(self) -> Socket:
         for _ in range(5 * OVERFLOWS):
             self.window(lost=1)
         return self

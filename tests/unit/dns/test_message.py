@@ -1,7 +1,5 @@
 """The wire format, checked against an independent library, and packets from people who do not mean well."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

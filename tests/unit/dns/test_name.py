@@ -1,7 +1,5 @@
 """The meaning of names: one table, and that every name has one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

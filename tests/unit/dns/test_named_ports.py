@@ -1,7 +1,5 @@
 """Named ports, and the default namespace and partition, in DNS names."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.dns.answer import DnsConfig, plan_service

@@ -1,7 +1,5 @@
 """The classification and rate limit of untrusted clients."""
 
-from __future__ import annotations
-
 import dnslib
 import pytest
 

@@ -1,7 +1,5 @@
 """Recursors' addresses, in which order they are asked, which answers of theirs count, and loops."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

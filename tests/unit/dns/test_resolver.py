@@ -1,7 +1,5 @@
 """Packets to packets over a catalog in memory: what is answered, what is kept, and when it is forgotten."""
 
-from __future__ import annotations
-
 import gc
 import random
 import tracemalloc

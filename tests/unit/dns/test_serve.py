@@ -1,7 +1,5 @@
 """Real sockets on free ports, and real `dig`."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil

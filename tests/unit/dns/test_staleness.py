@@ -1,7 +1,5 @@
 """DNS does not answer from data that is older than the configured limit."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

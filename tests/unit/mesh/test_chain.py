@@ -1,7 +1,5 @@
 """Chains beside a naive model, and what Consul 1.8 cannot be asked; the rest is in http_beside_consul/config.txt."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """An entry is decoded to one canonical form, or refused with all its errors."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

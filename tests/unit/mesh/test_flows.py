@@ -1,7 +1,5 @@
 """How the counts of both ends become rows: a denied request counts once, and is not an error."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Errors and warnings about JWT requirements, and the removal of tokens from logs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

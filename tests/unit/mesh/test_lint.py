@@ -1,7 +1,5 @@
 """Lint warnings for configuration entries."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

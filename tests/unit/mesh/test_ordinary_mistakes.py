@@ -1,7 +1,5 @@
 """After one ordinary mistake, a policy or an entry is refused, or allows no more than the valid input did."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections import Counter
@@ -96,7 +94,7 @@ def as_json(rules: list[list]) -> str:
 def is_refused(text: str) -> bool:
     try:
         return bool(lost_restrictions(read_rules(parse_entries(text).entries)))
-    except (BadRule, SyntaxProblem):
+    except BadRule, SyntaxProblem:
         return True
 
 

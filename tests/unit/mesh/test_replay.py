@@ -1,7 +1,5 @@
 """A flow is judged as each of its requests would be, or is said to be unknown."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Canary weights, traffic windows and rollback limits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`RouteDefaults`: its validation, lint warnings, feature level, and place in a discovery chain."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The intentions that deny more than they do in Consul and Rostra 0.7 are named, and few others."""
 
-from __future__ import annotations
-
 import re
 from random import Random
 from typing import Any

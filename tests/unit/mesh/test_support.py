@@ -1,7 +1,5 @@
 """The table of support, and the refusals, warnings and choices of proxy that are derived from it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The kind telemetry, and formats of access logs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Entries that Envoy would refuse are refused when they are written."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from typing import Any

@@ -1,7 +1,5 @@
 """Errors in the HTTPS files are reported with their path, before the listener serves."""
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

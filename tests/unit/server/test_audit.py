@@ -1,7 +1,5 @@
 """Archiving, sealing, reading and verifying the audit log, with a real journal."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

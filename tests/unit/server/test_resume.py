@@ -4,8 +4,6 @@ A real agent connection and cache talk to real stores and watches over sockets. 
 decides how many entries each server has applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Parts of the server process's startup that need no cluster."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The entries that a server derives from its Raft log, and the file that keeps them."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from collections.abc import Iterator

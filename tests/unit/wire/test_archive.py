@@ -1,7 +1,5 @@
 """A saved snapshot is what Consul's tools expect, and not one byte of it can be another one."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """The wire form of a request's caller."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

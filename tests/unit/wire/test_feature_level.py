@@ -1,7 +1,5 @@
 """The minimum feature levels of commands and rows."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar, NamedTuple
 
 from msgspec import Struct, structs

@@ -1,7 +1,5 @@
 """Reasons of errors between nodes."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

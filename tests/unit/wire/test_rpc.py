@@ -1,7 +1,5 @@
 """The RPC over real sockets, and the bytes of its frames, which are for ever."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A power loss keeps a random part of each file's unsynced writes. Each directory 
 returns to its last sync. SQLite's files are spared, because its syncs happen outside Python.
 """
 
-from __future__ import annotations
-
 import builtins
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Makes everything repeatable that is random or depends on an address in memory, except for TLS's own bytes."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import os

@@ -1,7 +1,5 @@
 """asyncio's own event loop and transports on simulated sockets, and the delivery of signals."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import selectors

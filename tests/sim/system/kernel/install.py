@@ -3,8 +3,6 @@
 The order matters, because the product keeps references to clocks and creates locks while it is imported.
 """
 
-from __future__ import annotations
-
 # These modules of Python register real locks with the interpreter, so they come first.
 import concurrent.futures.thread  # noqa: F401
 import datetime

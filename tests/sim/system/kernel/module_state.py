@@ -7,8 +7,6 @@ The state is found by three rules, so that new state needs no entry here:
 3. An instance of a class that owns threads or timers.
 """
 
-from __future__ import annotations
-
 import copy
 import copyreg
 import functools

@@ -1,7 +1,5 @@
 """The paths between machines: their delays, losses and cuts."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.sim.system.kernel.scheduler import Machine, kernel

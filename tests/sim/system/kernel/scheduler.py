@@ -3,8 +3,6 @@
 Code takes no time. Time passes only while all threads are blocked, and then jumps to the next event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools

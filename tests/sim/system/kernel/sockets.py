@@ -4,8 +4,6 @@ An `Endpoint` is the kernel's side of a socket, and a `Socket` is the Python obj
 has flow control, retransmission with backoff, resets, and connections that stay half open after a power loss.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import io

@@ -3,8 +3,6 @@
 Events, semaphores, timers, futures and thread pools are Python's own, because they are built from these.
 """
 
-from __future__ import annotations
-
 import math
 import queue
 import threading

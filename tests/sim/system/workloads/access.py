@@ -1,7 +1,5 @@
 """Checks that no agent is less strict than its servers, whatever its own ACL settings are."""
 
-from __future__ import annotations
-
 import random
 
 from tests.sim.system.client import Client

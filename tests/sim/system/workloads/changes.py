@@ -3,8 +3,6 @@
 Every host keeps using the object before its change, so that all caches hold it.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 `consul lock` is one of the styles. `locks.py` judges the programs that the clients run.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -3,8 +3,6 @@
 Two promises are judged here: no two programs run under one lock, and a holder whose path is spared keeps its lock.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Writes and reads of a few keys at every host, whose history must be linearizable."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import random

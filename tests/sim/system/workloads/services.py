@@ -1,7 +1,5 @@
 """A service on each host, whose check passes. It must stay registered, and other hosts must find it."""
 
-from __future__ import annotations
-
 import math
 import random
 import socket

@@ -1,7 +1,5 @@
 """Sessions that nobody renews. Each must end after its lifetime, which a new leader starts again."""
 
-from __future__ import annotations
-
 import random
 
 from tests.sim.system.client import Client

@@ -1,7 +1,5 @@
 """Schemas, and what the answer to a write warns of."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Coordinates over HTTP, and lists in the order of `near`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Statuses, texts and bodies as a Consul 1.8.7 gave them to the same requests."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock

@@ -3,8 +3,6 @@
 tests/e2e/observability/test_web_ui.py covers an API gateway with a real Envoy.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from rostra.agent.api.gateway_summary import _presented, _Target, _targets

@@ -1,7 +1,5 @@
 """Bodies as a Consul 1.8.7 gave them after the same registrations."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A new protection that cannot work is refused. Stored ones, and correct input that resembles one, are accepted."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.discovery.catalog import Register

@@ -1,7 +1,5 @@
 """`GET /v1/kv/KEY?why` over a plain store, whose clocks stand still."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock
 
 import pytest

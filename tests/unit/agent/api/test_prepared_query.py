@@ -1,7 +1,5 @@
 """Prepared queries over HTTP. `test_query_against_consul.py` covers most of what clients see."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

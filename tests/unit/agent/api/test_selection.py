@@ -1,7 +1,5 @@
 """The servers select by check status and node metadata, and count."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

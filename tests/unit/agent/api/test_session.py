@@ -1,7 +1,5 @@
 """Statuses, texts and bodies as a Consul 1.8.7 gave them to the same requests; Patroni and Vault match them."""
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import replace
 from typing import Any

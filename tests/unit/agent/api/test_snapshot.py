@@ -1,7 +1,5 @@
 """`/v1/snapshot`: saving archives what the servers send, and an incomplete archive never reaches them."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -1,7 +1,5 @@
 """The upstreams and downstreams of `/v1/internal/ui/service-topology`."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.discovery.catalog import Register

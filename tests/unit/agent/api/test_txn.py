@@ -1,7 +1,5 @@
 """`/v1/txn` over a plain store; the state's own rules are tested in `tests/unit/server/state/key_value/test_txn.py`."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from typing import Any
 

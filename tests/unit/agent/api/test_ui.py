@@ -1,7 +1,5 @@
 """The routes of Consul's UI and the usage counts. `test_against_consul.py` compares their shapes with Consul."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rostra.server.state.discovery.catalog import Deregister, Register

@@ -1,7 +1,5 @@
 """The web UI's summary routes: problems and intention simulations."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

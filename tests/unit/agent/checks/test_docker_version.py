@@ -3,8 +3,6 @@
 tests/e2e/agent/test_docker_check.py has a real engine.
 """
 
-from __future__ import annotations
-
 import tempfile
 
 import pytest

@@ -1,7 +1,5 @@
 """Flap damping: scores and holds, with a simulated clock."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 from hypothesis import example, given, settings

@@ -1,7 +1,5 @@
 """The output of a check, which also goes to the log and the history, shows no secret of the check's target."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 

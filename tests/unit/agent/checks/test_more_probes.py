@@ -1,7 +1,5 @@
 """Checks over HTTP/2 and UDP against real servers, and of units of systemd."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

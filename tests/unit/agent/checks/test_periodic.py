@@ -1,7 +1,5 @@
 """Check scheduling. Sleeps are simulated, and intervals are long enough to make real time irrelevant."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

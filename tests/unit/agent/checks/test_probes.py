@@ -1,7 +1,5 @@
 """HTTP, TCP and script checks against real servers and real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import signal
@@ -43,7 +41,7 @@ async def server(
                 await reader.read()
             writer.write(answer(head) if callable(answer) else answer)
             await writer.drain()
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             pass
         finally:
             writer.close()
@@ -437,7 +435,7 @@ def alive(pid: str) -> bool:
     """Running, and not only waiting to be reaped by whoever adopted it."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

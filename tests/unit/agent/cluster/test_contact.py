@@ -1,7 +1,5 @@
 """The phases of the agent's contact with the servers."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

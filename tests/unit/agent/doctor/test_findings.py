@@ -1,7 +1,5 @@
 """The evaluation of facts by `rostra doctor`. tests/e2e/observability/test_doctor.py causes the real problems."""
 
-from __future__ import annotations
-
 import stat
 from dataclasses import replace
 from typing import Any

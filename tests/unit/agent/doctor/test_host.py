@@ -1,7 +1,5 @@
 """The doctor's probes of this host."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The findings of `rostra doctor` about links to other datacenters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

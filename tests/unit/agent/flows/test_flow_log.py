@@ -1,7 +1,5 @@
 """The flow log: retention, cardinality limits, and a full or damaged disk."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Parsing Envoy's access log into flows."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

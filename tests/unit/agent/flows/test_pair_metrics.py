@@ -1,7 +1,5 @@
 """The series of service pairs: expiry, eviction, and the overall limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.agent.flows import pair_metrics

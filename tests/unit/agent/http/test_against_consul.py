@@ -5,8 +5,6 @@ docs/reference/differences.md or tests/e2e/compatibility/differences.toml, and i
 Texts are compared where clients match them: all but those of what cannot be decoded.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """docs/reference/api.md is made of the routes' declarations, and routes do what they declare."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

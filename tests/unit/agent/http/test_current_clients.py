@@ -1,7 +1,5 @@
 """Requests as the current Go client sends them: repeated headers, and empty fields that Rostra does not know."""
 
-from __future__ import annotations
-
 import asyncio
 from uuid import uuid4
 

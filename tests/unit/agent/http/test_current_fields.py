@@ -1,7 +1,5 @@
 """Fields of services, upstreams and checks that Consul added after 1.8, in files, the catalog and transactions."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.agent import config

@@ -1,7 +1,5 @@
 """`json_response` leaves large values to the driver, which encodes them as orjson would."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 

@@ -1,7 +1,5 @@
 """Fields of queries, intentions, chains, roots and gateways that Consul added after 1.8."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime
 from types import SimpleNamespace

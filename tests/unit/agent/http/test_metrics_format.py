@@ -1,7 +1,5 @@
 """`/v1/agent/metrics` chooses its format by the Accept header, as Consul does."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.agent.api.agent.metrics import accepts_prometheus

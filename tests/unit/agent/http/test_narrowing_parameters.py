@@ -1,7 +1,5 @@
 """Parameters that narrow a result are applied or refused, never dropped; and the routes of peering without peers."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """An agent's responses do not change when newer servers send rows with an extra field."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The OpenAPI description is generated from the routes, and describes all of them."""
 
-from __future__ import annotations
-
 import json
 import re
 

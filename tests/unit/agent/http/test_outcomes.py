@@ -1,7 +1,5 @@
 """Every failed write reports its outcome in the same way: refused, certainly not applied, or unknown."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

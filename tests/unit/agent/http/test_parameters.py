@@ -1,7 +1,5 @@
 """Unknown fields and parameters are refused, or ignored with a warning, as Consul 1.8.7 refuses or ignores them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

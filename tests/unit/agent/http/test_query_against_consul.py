@@ -1,8 +1,6 @@
 """Prepared queries, coordinates and `near`: the same stories to our API and to a real Consul, see
 `test_against_consul.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Streamed request and response bodies, on the routes that declare them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
@@ -28,14 +26,14 @@ class Streams:
         self.taken: list[int] = []
 
     async def pieces(self, request: Request, agent: Any) -> Response:
-        async def pieces() -> AsyncGenerator[bytes, None]:
+        async def pieces() -> AsyncGenerator[bytes]:
             for piece in PIECES:
                 yield piece
 
         return Response(pieces=pieces())
 
     async def endless(self, request: Request, agent: Any) -> Response:
-        async def pieces() -> AsyncGenerator[bytes, None]:
+        async def pieces() -> AsyncGenerator[bytes]:
             try:
                 yield b""
                 while True:
@@ -47,14 +45,14 @@ class Streams:
         return Response(pieces=pieces())
 
     async def refused(self, request: Request, agent: Any) -> Response:
-        async def pieces() -> AsyncGenerator[bytes, None]:
+        async def pieces() -> AsyncGenerator[bytes]:
             raise Conflict("not now")
             yield b""
 
         return Response(pieces=pieces())
 
     async def cut_off(self, request: Request, agent: Any) -> Response:
-        async def pieces() -> AsyncGenerator[bytes, None]:
+        async def pieces() -> AsyncGenerator[bytes]:
             yield b"a part"
             raise NoLeader
 

@@ -1,7 +1,5 @@
 """An empty, false or ignored parameter never widens a write."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

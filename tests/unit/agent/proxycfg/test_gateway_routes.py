@@ -1,7 +1,5 @@
 """The destinations and routes of a mesh gateway, computed from query results."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Locality priorities and spillover."""
 
-from __future__ import annotations
-
 from rostra.agent.proxycfg.envoy_endpoints import Located, by_priority
 from rostra.agent.proxycfg.subsets import Subset
 from rostra.connect_proxy.snapshot import Endpoint

@@ -1,7 +1,5 @@
 """Closing proxies and evicting leaves after the servers refuse a token."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Every proxy and gateway applies the same rules to warnings and to stale connections."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

@@ -1,7 +1,5 @@
 """Upstreams at other sites: targets, their order, identities, server names and gateway modes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Values computed from query results that lead to further queries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """An alias of a service of another node, over real queries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The agent enforces the servers' size limits, so the servers accept every registration that it accepts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

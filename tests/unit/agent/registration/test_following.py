@@ -1,7 +1,5 @@
 """A proxy follows the checks of the service that it represents, whichever checks it has itself."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Stored statuses after a restart or a reboot. A check without a result deregisters nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

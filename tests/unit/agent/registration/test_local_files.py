@@ -1,7 +1,5 @@
 """The agent's files: durable together, whole, and never in the way of others."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

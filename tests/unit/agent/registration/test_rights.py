@@ -1,7 +1,5 @@
 """ACL permissions for registering with an agent, in every spelling of a definition."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

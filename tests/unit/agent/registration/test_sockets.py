@@ -1,7 +1,5 @@
 """The limits on the Unix sockets of proxies."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

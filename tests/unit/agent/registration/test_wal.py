@@ -1,7 +1,5 @@
 """After a crash of the machine the agent's files are what was acknowledged, whatever the disk had of them."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

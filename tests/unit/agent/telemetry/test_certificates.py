@@ -1,7 +1,5 @@
 """The severity of a certificate's expiry."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """The proxies of a host share a page, and none of them can spoil it."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.agent.telemetry.envoy_names import Page

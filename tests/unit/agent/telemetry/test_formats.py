@@ -1,7 +1,5 @@
 """The encoding of metrics and spans."""
 
-from __future__ import annotations
-
 import json
 
 from opentelemetry.proto.metrics.v1.metrics_pb2 import Metric

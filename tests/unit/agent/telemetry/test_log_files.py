@@ -1,7 +1,5 @@
 """Files of access logs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

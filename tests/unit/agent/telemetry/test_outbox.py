@@ -1,7 +1,5 @@
 """Delivery to a collector that is up, down or hostile."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Exports to a collector in the mesh are recognized, and no other call is."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.agent.telemetry.exporter import collector_services, is_export

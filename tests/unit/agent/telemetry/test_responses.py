@@ -1,7 +1,5 @@
 """Partial success, Retry-After and jitter, as OTLP/HTTP specifies them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

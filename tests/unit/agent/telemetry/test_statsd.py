@@ -1,7 +1,5 @@
 """Pushing an agent's metrics to statsd sinks over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Rows as plain objects, and the bytes that one place makes of them."""
 
-from __future__ import annotations
-
 import json
 
 from rostra.agent.cluster.caching.row_set import RowSet

@@ -1,7 +1,5 @@
 """DNS names of other datacenters and of all datacenters, and the failover of prepared queries."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections import Counter

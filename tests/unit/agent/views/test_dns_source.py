@@ -1,7 +1,5 @@
 """DNS over the agent's shared watches: real queries on a real Store, real packets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import Any

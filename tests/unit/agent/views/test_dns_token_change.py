@@ -1,7 +1,5 @@
 """The DNS server while its token is replaced: real watches on a real Store, whose first results the test releases."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

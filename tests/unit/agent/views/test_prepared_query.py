@@ -1,7 +1,5 @@
 """Prepared queries against a model that is written as one would tell it: no index, no order, no cache."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A lookup by tag gets a held instance only if the health guard's limit is exceeded among the instances with it."""
 
-from __future__ import annotations
-
 import random
 from urllib.parse import quote
 

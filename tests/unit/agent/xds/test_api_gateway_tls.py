@@ -1,7 +1,5 @@
 """Certificate precedence on an api-gateway port, when the gateway, its listener and a tcp-route each name one."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A listener normalizes paths only if one of its rules reads them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What a gateway logs about the addresses in a PROXY header."""
 
-from __future__ import annotations
-
 from rostra.agent.xds.shapes import LISTENERS
 from rostra.mesh.entries import key_of
 from rostra.mesh.gateways import INGRESS

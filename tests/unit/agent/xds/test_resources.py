@@ -1,7 +1,5 @@
 """Resources of each kind of proxy, held against files. tests/e2e shows what a real Envoy does with them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

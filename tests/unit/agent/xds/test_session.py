@@ -1,7 +1,5 @@
 """The order of an ADS stream, and what follows from refusals and from a restart of the agent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A service of one site never gets the permissions of a service with the same name at another, at either proxy."""
 
-from __future__ import annotations
-
 import random
 import re
 from itertools import product

@@ -1,7 +1,5 @@
 """The time limits and retries in the resources of every kind of proxy, including limits too long to wait for."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """A redirect resets no open connection unless the operator has accepted that."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

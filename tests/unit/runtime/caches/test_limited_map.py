@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from rostra.runtime.caches.limited_map import LimitedMap
 
 

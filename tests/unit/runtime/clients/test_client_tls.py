@@ -1,7 +1,5 @@
 """Every TLS client accepts the certificates that Go accepts, on every Python, and says why it rejects one."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import http.server

@@ -1,7 +1,5 @@
 """Outgoing requests have limits, and go through HTTPS_PROXY as Go's do."""
 
-from __future__ import annotations
-
 import base64
 import gc
 import socket

@@ -1,7 +1,5 @@
 """Waiting for a wall-clock time notices when the clock is set forward or back."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rostra.runtime.clocks.wall_clock import WallClock

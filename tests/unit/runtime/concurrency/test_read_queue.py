@@ -1,7 +1,5 @@
 """A client with many large reads waits for itself, and is reported."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from rostra.runtime.concurrency import read_queue

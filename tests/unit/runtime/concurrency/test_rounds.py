@@ -1,7 +1,5 @@
 """Overlapping rounds share calls, but never one that began before a request."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Barriers of one server share a round of Raft, and none of them one that had begun before it came."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

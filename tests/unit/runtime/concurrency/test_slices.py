@@ -1,7 +1,5 @@
 """Sliced tasks share one budget per loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import weakref

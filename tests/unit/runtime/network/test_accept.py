@@ -1,7 +1,5 @@
 """Accepting by hand: what ends it, and what does not."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

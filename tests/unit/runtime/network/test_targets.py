@@ -1,7 +1,5 @@
 """The addresses that checks and proxies may connect to, in every notation."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.runtime.network.targets import ANYWHERE, Targets

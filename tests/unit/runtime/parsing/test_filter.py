@@ -1,7 +1,5 @@
 """Filter expressions. What they mean was asked of Consul 1.8.7; test_against_consul.py asks it again."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

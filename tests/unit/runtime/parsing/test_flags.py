@@ -1,7 +1,5 @@
 """The grammar of command lines, as Go's flag package has it: all of Consul's users write their units for it."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.runtime.parsing.flags import take_flags

@@ -50,7 +50,7 @@ def gone(pid: int, timeout_s: float = 10.0) -> bool:
             with open(f"/proc/{pid}/stat") as file:
                 if file.read().rpartition(")")[2].split()[0] == "Z":
                     return True
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return True
         time.sleep(0.01)
     return False

@@ -1,7 +1,5 @@
 """Only the node itself can prove that it lives, and only for the moment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from rostra.runtime.tls.identity import NodeIdentity

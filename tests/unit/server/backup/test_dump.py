@@ -1,7 +1,5 @@
 """A dump is untrusted input: only rows that Rostra could have written enter the Raft log."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

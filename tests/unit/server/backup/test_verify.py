@@ -1,7 +1,5 @@
 """Every saved snapshot is restorable, and a preview shows what a restore would change."""
 
-from __future__ import annotations
-
 import io
 import resource
 from collections.abc import Iterator

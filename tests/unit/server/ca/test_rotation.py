@@ -1,7 +1,5 @@
 """Rotations on a virtual clock, with the real state and real certificates, which another library verifies."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from dataclasses import dataclass, field

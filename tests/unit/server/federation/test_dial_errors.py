@@ -1,7 +1,5 @@
 """The explanations of a link's failed dials."""
 
-from __future__ import annotations
-
 import ssl
 
 from rostra.server.federation.link.handshake import _explain

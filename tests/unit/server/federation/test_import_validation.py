@@ -1,7 +1,5 @@
 """The validation of imported rows, of their stream, and of trust bundles."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

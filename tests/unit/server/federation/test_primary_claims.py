@@ -1,7 +1,5 @@
 """Conflicts between primaries, the choice of a successor, and the validation of offered overrides."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.federation.link.live_link import primary_conflict

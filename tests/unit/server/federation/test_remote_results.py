@@ -1,7 +1,5 @@
 """The validation of another datacenter's rows, and the files of last known results."""
 
-from __future__ import annotations
-
 from dataclasses import astuple
 from pathlib import Path
 from typing import Any

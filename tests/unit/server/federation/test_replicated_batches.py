@@ -1,7 +1,5 @@
 """Validation, ordering and storage of the batches that a secondary receives."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any

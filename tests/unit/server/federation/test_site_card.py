@@ -1,7 +1,5 @@
 """Sites are upgraded one at a time, so this version must link with the supported releases, and only with those."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.federation.link.site_card import card_problem, link_level

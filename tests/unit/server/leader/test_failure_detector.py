@@ -1,7 +1,5 @@
 """Failure detection in simulated fleets on a virtual clock: agents ping, followers report, and probes take time."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

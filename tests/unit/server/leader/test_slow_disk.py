@@ -1,7 +1,5 @@
 """When the leader's disk counts as slow."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

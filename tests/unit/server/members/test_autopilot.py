@@ -1,7 +1,5 @@
 """Autopilot's pure health rules and plans, with simulated servers and times."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

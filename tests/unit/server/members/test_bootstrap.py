@@ -548,7 +548,7 @@ def test_arbitrary_request_is_refused_or_harmless():
         for kind in (HELLO, PREPARE, COMMIT, REFUSE, "bootstrap.other"):
             try:
                 founder().answer(kind, args, B.key_hash, 0)
-            except (BadRequest, Denied, TooLarge):
+            except BadRequest, Denied, TooLarge:
                 pass
 
 

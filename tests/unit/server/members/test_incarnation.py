@@ -1,7 +1,5 @@
 """The losses that a server's incarnation records detect, and the states that they accept."""
 
-from __future__ import annotations
-
 import gc
 import json
 import threading

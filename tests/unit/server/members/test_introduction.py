@@ -1,7 +1,5 @@
 """An unknown server is accepted only if it proves that it is a server of this cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The leader's memory of proxy counters is limited."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

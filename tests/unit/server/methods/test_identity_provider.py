@@ -1,7 +1,5 @@
 """Signatures, key rotation, outages and OIDC's code exchange, with real keys and a provider on loopback."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import time

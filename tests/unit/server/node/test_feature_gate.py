@@ -1,7 +1,5 @@
 """The feature levels that servers announce decide which commands may enter the Raft log."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The timers of closed locks."""
 
-from __future__ import annotations
-
 from functools import partial
 from operator import itemgetter
 

@@ -1,7 +1,5 @@
 """`ServerNode` with a fake Raft log: write outcomes, forwarding, snapshot installation and clocks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

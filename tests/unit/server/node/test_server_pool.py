@@ -1,7 +1,5 @@
 """Addresses of other servers: an address that a server reported itself wins over second-hand ones."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Shared watches: subscribers' rows equal a fresh evaluation, and nothing is leaked."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

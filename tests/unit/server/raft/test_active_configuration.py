@@ -1,7 +1,5 @@
 """The member list that applies, and the changes that are allowed."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

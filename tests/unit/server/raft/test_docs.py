@@ -1,7 +1,5 @@
 """The table of hazards in docs/internals/raft.md matches the code, the tests and the mutants."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

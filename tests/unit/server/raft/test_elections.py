@@ -1,7 +1,5 @@
 """Pre-votes of servers that lose their leader at the same moment: one continues, and the other yields."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A follower's lag in time."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.raft.replication import SAMPLES_MAX, LagClock

@@ -1,7 +1,5 @@
 """RaftLog alone, and with scripted peers."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

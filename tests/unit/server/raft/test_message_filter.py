@@ -1,7 +1,5 @@
 """The hazards of pysyncobj that lose acknowledged writes, each tried through the message filter."""
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections.abc import Callable

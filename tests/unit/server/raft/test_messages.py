@@ -1,7 +1,5 @@
 """Only whole, known, plausible messages of this cluster get past the decoder."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

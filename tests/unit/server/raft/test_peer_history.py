@@ -1,7 +1,5 @@
 """Amnesia detection: a server that returns with less data than it had is ignored, and told so."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The guarantees of RaftLog with late, silent or faulty peers. Each test covers a rule that only faults exercise."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

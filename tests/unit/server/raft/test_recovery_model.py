@@ -4,8 +4,6 @@ The model knows what the survivors do not: which entries were committed, and by 
 commits and snapshots follow Raft's rules in any order. Then a plan is made from a subset of the servers.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field

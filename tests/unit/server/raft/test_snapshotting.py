@@ -2,8 +2,6 @@
 startup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import threading

@@ -1,7 +1,5 @@
 """Data directories with real journals and snapshots: read without a trace, written as a server would."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

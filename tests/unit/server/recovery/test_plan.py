@@ -4,8 +4,6 @@ A log is written as the terms of its entries, "0112" = four entries of terms 0, 
 terms agree, as in Raft.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

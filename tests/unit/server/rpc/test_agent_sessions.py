@@ -1,7 +1,5 @@
 """Which connected agents a server reports as alive."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

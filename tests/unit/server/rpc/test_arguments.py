@@ -1,7 +1,5 @@
 """A peer's arguments are validated before they are used."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

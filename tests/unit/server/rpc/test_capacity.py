@@ -1,7 +1,5 @@
 """A server warns before it reaches a limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.rpc.capacity import NEAR, Capacity, Use, _memory_bytes, bounds_of

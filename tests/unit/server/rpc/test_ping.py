@@ -1,7 +1,5 @@
 """A server reports the age of its state in its response to an agent's ping."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

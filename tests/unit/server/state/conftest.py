@@ -1,7 +1,5 @@
 """A store with its log beside it: commands go in as the bytes that a server would apply."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.membership.cluster import Bootstrap, RaiseLevel

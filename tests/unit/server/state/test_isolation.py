@@ -1,7 +1,6 @@
 """A command may pause after any change. Readers then see the state before it, and its outcome stays the same."""
 
-from __future__ import annotations
-
+from annotationlib import Format, get_annotations
 from contextlib import suppress
 
 import pytest
@@ -39,7 +38,7 @@ def readable(tables):
                 found[name] = looked_up(part)
             else:
                 found[name] = repr(part)
-    assert found.keys() >= Lookups.__annotations__.keys() - NOT_COMPARED
+    assert found.keys() >= get_annotations(Lookups, format=Format.STRING).keys() - NOT_COMPARED
     assert all(dict(getattr(tables, name).rows) == found[name] for name in SMALL_TABLES)
     found["members_like"] = [tables.members_like(name, "cd" * 32, "") for name in ("S1", "c1")]
     return found

@@ -1,7 +1,5 @@
 """Indexes and running totals agree with a scan of all rows, after any writes and refusals."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

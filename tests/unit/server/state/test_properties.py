@@ -1,8 +1,6 @@
 """Properties over random histories: a naive model of keys, locks, sessions and transactions, and what tracked reads
 promise."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The declarations that a resource must make for a server to start."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.engine.resource import Resource, Table

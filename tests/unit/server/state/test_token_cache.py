@@ -1,7 +1,5 @@
 """A server's token cache reports every token whose permissions have changed, and few others."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The inequality between an agent's lease and the time for which the servers close a lost lock."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

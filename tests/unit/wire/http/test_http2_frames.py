@@ -1,7 +1,5 @@
 """Splitting input at HTTP/2 frame boundaries."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import pytest

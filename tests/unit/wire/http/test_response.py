@@ -1,7 +1,5 @@
 """Completeness of HTTP responses, and reuse of their connection. test_probes.py tests how checks use them."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.wire.http.response import Response

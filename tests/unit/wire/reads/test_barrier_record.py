@@ -1,7 +1,5 @@
 """A reader of the barrier record gets one whole record or none, whatever mix of two records it copies."""
 
-from __future__ import annotations
-
 import random
 
 from rostra.wire.reads.barrier_record import NEVER, SIZE_BYTES, WITHDRAWN, BarrierRecord, pack_record, read_record

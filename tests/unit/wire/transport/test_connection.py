@@ -1,7 +1,5 @@
 """A connection's frames in their share of the loop: order, the end after the last frame, and who waits for whom."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

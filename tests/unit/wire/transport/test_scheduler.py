@@ -1,7 +1,5 @@
 """Fairness among readers, with a clock and a loop of our own; and on real loops."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

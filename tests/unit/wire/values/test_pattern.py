@@ -1,7 +1,5 @@
 """Regular expressions of untrusted clients run on the shared event loop, so none may take long."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.wire.errors import BadRequest

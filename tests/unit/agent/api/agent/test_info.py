@@ -1,7 +1,5 @@
 """The endpoints that describe the agent and its host."""
 
-from __future__ import annotations
-
 from rostra.agent.config import Config, Secret
 from rostra.server.state.discovery.coordinate import CoordinateRow, Coordinates, UpdateCoordinates
 from rostra.server.state.membership.cluster import BindNode

@@ -1,7 +1,5 @@
 """`/v1/agent/members`, join, leave and force-leave."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.membership.cluster import BindNode

@@ -1,7 +1,5 @@
 """`/v1/agent/metrics`, for the agent and its server process."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from typing import Any

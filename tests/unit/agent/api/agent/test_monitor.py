@@ -1,7 +1,5 @@
 """`/v1/agent/monitor` streams the logs of the agent and of the server process on its host."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

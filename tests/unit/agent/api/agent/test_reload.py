@@ -1,7 +1,5 @@
 """`/v1/agent/reload` and `/v1/agent/token/`. What a reload does stands in tests/unit/agent/test_reload.py."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

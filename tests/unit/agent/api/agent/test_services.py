@@ -1,7 +1,5 @@
 """`/v1/agent/`, compared with what Consul 1.8.7 answers to the same requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

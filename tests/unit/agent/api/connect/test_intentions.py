@@ -1,7 +1,5 @@
 """Statuses, texts and bodies as a Consul 1.8.7 gave them (exact intentions: as documented since 1.9)."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 from unittest.mock import ANY

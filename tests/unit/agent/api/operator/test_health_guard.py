@@ -1,7 +1,5 @@
 """The health guard and flap damping, as clients and operators see them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

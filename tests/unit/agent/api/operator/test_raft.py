@@ -1,7 +1,5 @@
 """Statuses, fields and types as a Consul 1.8.7 answered the same questions, and what is added to them here."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.discovery.catalog import Register

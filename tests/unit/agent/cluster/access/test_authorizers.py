@@ -1,7 +1,5 @@
 """Authorization of the requests that an agent serves itself, including while no server is reachable."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

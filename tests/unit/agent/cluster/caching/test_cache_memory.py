@@ -1,7 +1,5 @@
 """The limits of the agent's cache cover its real memory, whatever keys, filters and tokens clients send."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tracemalloc

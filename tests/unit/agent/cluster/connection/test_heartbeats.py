@@ -1,7 +1,5 @@
 """An agent's heartbeats in a large cluster, on the simulator's clock."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The list of servers that an agent keeps and gives to joining nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

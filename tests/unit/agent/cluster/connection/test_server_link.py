@@ -1,7 +1,5 @@
 """The outcome of a write whose server is lost in flight: done, refused, not done or unknown."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

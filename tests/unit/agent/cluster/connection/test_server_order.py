@@ -1,7 +1,5 @@
 """Agents spread evenly over the servers, and a new server takes its share and moves nobody else."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from rostra.agent.cluster.connection.dialed import ServerAddress

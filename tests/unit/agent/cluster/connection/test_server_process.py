@@ -1,7 +1,5 @@
 """An agent attached to a separately managed server process, which may restart at another address."""
 
-from __future__ import annotations
-
 import socket
 import uuid
 from pathlib import Path

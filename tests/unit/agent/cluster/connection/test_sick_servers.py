@@ -1,7 +1,5 @@
 """An agent leaves a server that is not current, only for a better one, and returns to the one on its own host."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Network coordinates of nodes in several sites, each of which has its own server."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from types import SimpleNamespace

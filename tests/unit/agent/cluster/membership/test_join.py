@@ -229,7 +229,7 @@ async def test_a_client_without_a_certificate_gets_no_answer(tmp_path, capsys):
         writer.write(pack({"kind": "servers"}))
         try:
             assert await reader.read() == b""
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             pass
         writer.close()
         await eventually(lambda: listener.connections == 0)

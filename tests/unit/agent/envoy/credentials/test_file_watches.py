@@ -1,7 +1,5 @@
 """The agent reads Envoy's files with Envoy's permissions, and survives whatever is at their paths."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

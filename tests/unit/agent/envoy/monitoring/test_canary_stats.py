@@ -1,7 +1,5 @@
 """Canary stats computed from Envoy's counters."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Resetting the connections of another process, which is a child of the test."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket
@@ -53,7 +51,7 @@ def test_only_the_named_connection_is_reset(host: str) -> None:
         try:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
             listener = stack.enter_context(socket.create_server((host, 0), family=family, dualstack_ipv6=":" in host))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pytest.skip("this host has no IPv6")
         port = listener.getsockname()[1]
         logged = "[::1]" if host == "::1" else "127.0.0.1"

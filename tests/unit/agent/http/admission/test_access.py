@@ -1,7 +1,5 @@
 """Access restrictions that the configuration applies to whole requests."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.agent.http.admission.access import AccessRules

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from rostra.agent.http.admission.rate_limit import ADDRESSES_MAX, FREE, WAIT_MAX_S, AuthThrottle

@@ -1,7 +1,5 @@
 """What the driver derives from a handler that reads several queries."""
 
-from __future__ import annotations
-
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.routing import Route, json_response

@@ -1,7 +1,5 @@
 """Requests that may monitor a lock fail when their lease has expired."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """When the HTTP fast path is off, the log and the API that `rostra doctor` reads say why."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The read fast path: a repeated request is served without parsing, and never with stale data."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """The write fast path: a PUT with known headers is not parsed again, and has the same effect as on the normal path."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

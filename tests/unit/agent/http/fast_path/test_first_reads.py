@@ -1,7 +1,5 @@
 """The fast path for first reads. tests/cluster/test_first_read_property.py compares it with the normal path."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from unittest.mock import Mock

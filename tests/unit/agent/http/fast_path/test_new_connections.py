@@ -1,7 +1,5 @@
 """The first request of a connection takes the fast path, and the connection then stays open or closes as it asks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """`?pretty`, against Python's own indentation."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`?dc=*`, `translate_wan_addrs`, the failover of prepared queries, and explanations across links."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

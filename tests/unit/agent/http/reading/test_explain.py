@@ -1,7 +1,5 @@
 """`?explain` and DNS explanations agree with the real response for any catalog and query."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Blocking queries, `?cached` and what a client may rely on about indexes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """HTTP connections under any fragmentation of their input: response order, disconnects, timeouts and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

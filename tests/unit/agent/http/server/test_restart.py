@@ -1,7 +1,5 @@
 """A client that connects while one agent stops and the next starts gets its response from one of them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

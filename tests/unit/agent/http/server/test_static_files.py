@@ -1,7 +1,5 @@
 """The web UI's files: which ones are served, and that vendored libraries are unmodified."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 

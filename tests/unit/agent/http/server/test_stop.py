@@ -1,7 +1,5 @@
 """A stopping server waits for the writes that are under way, and for nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

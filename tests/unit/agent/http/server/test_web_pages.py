@@ -1,7 +1,5 @@
 """A foreign web page needs a token. The headers are those that Chromium sends; tests/e2e/ has the real browser."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """`rostra recover`: what an operator reads and types, on directories with real journals."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

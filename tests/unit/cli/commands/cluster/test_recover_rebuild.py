@@ -1,7 +1,5 @@
 """The refusals of `snapshot verify` and `recover rebuild`, which must change nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """`rostra lock` as processes against an HTTP API over a plain store."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The test traffic of `rostra mesh check` goes only to proxies of this host."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Any

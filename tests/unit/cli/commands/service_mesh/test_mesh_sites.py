@@ -1,7 +1,5 @@
 """The steps of `rostra mesh check` across a link, for states that are slow to produce with real sites."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`rostra dns setup`: what each resolver is told, and that a host where it does not work stays as it was."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """`rostra doctor` as a person reads it, on a host whose agent does not run."""
 
-from __future__ import annotations
-
 import json
 import threading
 from http.server import BaseHTTPRequestHandler

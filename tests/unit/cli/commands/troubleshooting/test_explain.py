@@ -1,7 +1,5 @@
 """`rostra explain`: the table that it makes of an agent's explanation."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 tests/e2e/observability/test_telemetry.py has a real trace.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """File access: data that is reported durable was synced, in the right order."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

@@ -1,7 +1,5 @@
 """The journal keeps what was synced, forgets what was torn, and refuses what was damaged."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Snapshot files are written atomically, and accepted only if every byte is intact."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

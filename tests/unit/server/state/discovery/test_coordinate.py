@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from rostra.server.state.discovery.catalog import Deregister
 from rostra.server.state.discovery.coordinate import Coordinates, UpdateCoordinates
 

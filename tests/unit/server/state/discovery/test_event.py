@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.discovery.event import EVENT_SIZE_MAX, EVENTS_KEPT, Events, FireEvent

@@ -1,7 +1,5 @@
 """The health guard in the state, with the leader's clock given."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.discovery.prepared_query import QUERY_SIZE_MAX, DeleteQuery, Queries, QueriesToRun, SetQuery

@@ -1,7 +1,5 @@
 """Cursors stay valid while their keys change."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 A test run never changes them; with ROSTRA_RECORD_GOLDEN=1 it adds those that are missing.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

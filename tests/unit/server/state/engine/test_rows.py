@@ -1,7 +1,5 @@
 """Rows of servers of other versions."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 A test run never changes one; with ROSTRA_RECORD_GOLDEN=1 it adds one that is missing.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

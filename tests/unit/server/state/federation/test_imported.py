@@ -1,7 +1,5 @@
 """Imported rows and trust bundles in the state machine: who may write them, who sees them, and what they outlive."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The raise of an old cluster's feature level records whether its site is independent."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.federation.primary import SetPrimary

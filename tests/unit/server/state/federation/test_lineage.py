@@ -1,7 +1,5 @@
 """Compares the lineages of two sites, to find lost changes and rows that were never shared."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.federation.lineage import Lineage, LineageRow, discarded, unshared_since_rebuild

@@ -1,7 +1,5 @@
 """The queries behind `?peer=`: what they show, to whom, and when their watches are told of a change."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.access.acl import BeginAcls, SetPolicy

@@ -1,7 +1,5 @@
 """The history against a model that keeps every state, through snapshots, restores, pruning and retries."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A rollback or an undo brings back no earlier version of a semaphore in use."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.history.commands import BeginHistory, EnableHistory

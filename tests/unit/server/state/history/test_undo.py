@@ -1,7 +1,5 @@
 """Undo against a model that remembers every object before and after each write."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Whatever takes a lock from its holder closes it, unless it is a release or a deletion."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

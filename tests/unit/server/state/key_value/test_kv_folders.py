@@ -1,7 +1,5 @@
 """A listing with a separator shows what a listing of all keys would show, without visiting them."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A closed lock or slot gains no holder: not by a write, a restore, a recovery or a rollback."""
 
-from __future__ import annotations
-
 import json
 import random
 

@@ -1,7 +1,5 @@
 """Checks of the type `session`, which follow the sessions of one name on their node."""
 
-from __future__ import annotations
-
 import pytest
 
 from rostra.server.state.discovery.catalog import Deregister

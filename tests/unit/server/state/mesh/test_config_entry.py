@@ -1,7 +1,5 @@
 """Entries in the state: whole sets or nothing, intentions in two views, and answers that move only when they must."""
 
-from __future__ import annotations
-
 import re
 from itertools import permutations, product
 from random import Random

@@ -1,7 +1,5 @@
 """A restore keeps the current catalog rows of the nodes that agents register."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

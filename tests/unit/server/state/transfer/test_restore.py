@@ -1,7 +1,5 @@
 """One entry of the log puts another state in the place of this one, and no index of an answer falls by it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest
