@@ -9,10 +9,9 @@ BUILD_VENV := build/venv
 # The environment of Sphinx, which only `make site` uses.
 SITE_VENV := build/site-venv
 
-# If python3 is too new for the libraries, the version in .python-version replaces it where that is installed.
-NEWEST_PYTHON := $(file <.python-version)
-ASSERT_TOO_NEW := import sys; assert sys.version_info[:2] > tuple(map(int, "$(NEWEST_PYTHON)".split(".")))
-DEFAULT_PYTHON = $(or $(shell python3 -c '$(ASSERT_TOO_NEW)' 2>/dev/null && command -v python$(NEWEST_PYTHON)),python3)
+# The version in .python-version is the one that is shipped, and has wheels of all libraries. Use it where it is installed.
+SHIPPED_PYTHON := python$(file <.python-version)
+DEFAULT_PYTHON = $(or $(shell $(SHIPPED_PYTHON) -c '' 2>/dev/null && echo $(SHIPPED_PYTHON)),python3)
 PYTHON ?= $(or $(firstword $(wildcard $(VENV)/bin/python $(FULL_VENV)/bin/python)),$(DEFAULT_PYTHON))
 PIP_FLAGS := --quiet --disable-pip-version-check -c constraints.txt
 
@@ -47,7 +46,7 @@ lab:  ## Run the tests with Ansible and systemd hosts in the same way
 	@bash .ci/run install lab
 
 lab-ansible: ANSIBLE ?= ansible-core==2.17.0 jinja2==3.0.0
-lab-ansible: ANSIBLE_PYTHON ?= $(FULL_VENV)/bin/python
+lab-ansible: ANSIBLE_PYTHON ?= /usr/bin/python3
 lab-ansible: MAIN_TESTS := $(patsubst %,tests/lab/test_%.py,ansible_vault ansible_modules released_inventories inventory_mistakes day_two)
 lab-ansible: venv-full  ## Run the collection's main tests with its oldest Ansible, or with ANSIBLE="PACKAGE..."
 	@"$(ANSIBLE_PYTHON)" -m venv --clear build/other-ansible
@@ -65,7 +64,7 @@ clean:  ## Remove the environments, build/ and the caches
 
 help:  ## List the targets
 	@awk -F ':.*  ## ' '/^## / { print "\n" substr($$0, 4) } /^[a-z]/ && NF == 2 { printf "  %-18s %s\n", $$1, $$2 }' Makefile
-	@printf '\nPYTHON=python3.13 selects the Python of a new environment.\n'
+	@printf '\nPYTHON=python3.15 selects the Python of a new environment.\n'
 
 ## Long sampling and benchmarks, outside the tiers of tests
 
@@ -172,10 +171,10 @@ PROGRAMS += $(call needed_by,check-workflows,actionlint)
 
 prerequisites:
 	@for python in $(wildcard $(VENV)/bin/python $(FULL_VENV)/bin/python); do \
-	  $$python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
+	  $$python -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null \
 	    || { echo "the Python behind $$python was removed or is too old: run \`make clean\` first" >&2; exit 1; }; \
 	done
-	@command -v "$(PYTHON)" >/dev/null || { echo "$(PYTHON) was not found: install Python 3.11 to 3.14 (Debian: python3-venv)" >&2; exit 1; }
+	@command -v "$(PYTHON)" >/dev/null || { echo "$(PYTHON) was not found: install Python 3.14, for example with \`uv python install 3.14\`" >&2; exit 1; }
 	@"$(PYTHON)" deploy/local/prerequisites.py $(sort $(PROGRAMS))
 
 # An existing environment keeps its Python, so it would silently ignore another PYTHON.
@@ -188,7 +187,8 @@ same-python: prerequisites
 $(VENV)/.installed-%: pyproject.toml constraints.txt | same-python
 	@echo "installing Rostra with the extra '$*' into $(VENV)"
 	@test -x $(VENV)/bin/pip || "$(PYTHON)" -m venv $(VENV)
-	@$(VENV)/bin/python -m pip install $(PIP_FLAGS) --use-pep517 -e '.[$*]'
+	@$(VENV)/bin/python -m pip install $(PIP_FLAGS) -e '.[$*]' \
+	  || { $(VENV)/bin/python deploy/local/prerequisites.py --after-failure; exit 1; }
 	@touch $@
 
 venv-full: $(FULL_VENV)/.installed

@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [check, demo test skipped, slow, debian, cost]
+        stages: [check, demo test skipped, slow, wheel, cost]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
@@ -33,7 +33,6 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
       - uses: mamba-org/setup-micromamba@v2
-        if: contains(fromJSON('["check", "demo test skipped", "slow"]'), matrix.stages)
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

@@ -6,7 +6,7 @@ from pathlib import Path
 from bench.cost.counters import Cost
 
 #: Counts are comparable only within one minor version of Python.
-PYTHON = (3, 11)
+PYTHON = (3, 14)
 TOLERANCE = 0.03
 _FILE = Path(__file__).with_name("budgets.csv")
 

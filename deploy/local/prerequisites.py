@@ -12,9 +12,10 @@ import platform
 import re
 import sys
 
-OLDEST_PYTHON = (3, 11)
-#: As in .python-version. The wheel of orjson for Python 3.15 needs glibc 2.39, which Debian 12 and RHEL 9 lack.
-NEWEST_PYTHON = (3, 14)
+#: As in .python-version.
+SHIPPED_PYTHON = (3, 14)
+#: On a later Python, the wheel of orjson needs this glibc, which Debian 12 and RHEL 9 lack. pip then compiles it.
+ORJSON_GLIBC = (2, 39)
 ENVOY_GLIBC = (2, 31)
 #: The modules that a Python lacks if it was compiled without a library's headers, and Debian's package of each.
 HEADER_PACKAGES = {"ctypes": "libffi-dev", "sqlite3": "libsqlite3-dev", "ssl": "libssl-dev", "zlib": "zlib1g-dev"}
@@ -24,21 +25,31 @@ PROGRAM_PACKAGES = {
     "actionlint": "actionlint (conda-forge)",
 }
 OTHER_PYTHON = (
-    "install Python %d.%d to %d.%d from your distribution, conda or uv, and add PYTHON=/path/to/python3 to the command"
-) % (OLDEST_PYTHON + NEWEST_PYTHON)
+    "install Python %d.%d from your distribution or with `uv python install %d.%d`, so that it is on the PATH, or add"
+    " PYTHON=/path/to/python3 to the command"
+) % (SHIPPED_PYTHON * 2)
 
 
 def main(programs):
+    if programs == ["--after-failure"]:
+        sys.exit(advice_after_failure())
     problems = list(python_problems()) + list(program_problems(programs))
     if problems:
         sys.exit("\n  - ".join(["Rostra's prerequisites are not met:"] + problems))  # noqa: RUF005
+
+
+def advice_after_failure():
+    """Return the likely remedy if pip has failed, or None."""
+    if sys.version_info[:2] > SHIPPED_PYTHON and glibc_version() < ORJSON_GLIBC:
+        return "If orjson did not compile, install Rust. Or run `make clean`, and " + OTHER_PYTHON
+    return None
 
 
 def python_problems():
     if not sys.platform.startswith("linux"):
         yield "this system is %s: use a virtual machine or container with Linux" % platform.system()
         return
-    if not OLDEST_PYTHON <= sys.version_info[:2] <= NEWEST_PYTHON:
+    if sys.version_info < SHIPPED_PYTHON:
         yield "%s is Python %s: %s" % (sys.executable, platform.python_version(), OTHER_PYTHON)
         return
     if not (can_import("venv") and can_import("ensurepip")):
@@ -54,7 +65,7 @@ def program_problems(programs):
     directories = os.environ.get("PATH", os.defpath).split(os.pathsep)
     for program in programs:
         if program == "envoy":  # pip installs it
-            if sys.version_info >= OLDEST_PYTHON and glibc_version() < ENVOY_GLIBC:
+            if sys.version_info >= SHIPPED_PYTHON and glibc_version() < ENVOY_GLIBC:
                 yield "Envoy needs glibc %d.%d: use a system that docs/get-started/install.md lists" % ENVOY_GLIBC
         elif not any(os.access(os.path.join(directory, program), os.X_OK) for directory in directories):
             yield "`%s` is not on the PATH: install the package %s" % (program, PROGRAM_PACKAGES.get(program, program))

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.processes import REPO, Done, run
 
-STAGES = ["install", "check", "demo", "test", "skipped", "slow", "debian", "cost"]
+STAGES = ["install", "check", "demo", "test", "skipped", "slow", "wheel", "cost"]
 SKIPPING_TESTS = """
 import pytest
 
@@ -54,7 +54,7 @@ def test_skipped_tests_and_modules_are_listed_for_another_run(tmp_path: Path) ->
 def run_ci(checkout: Path, *stages: str, failing: str, output: str = "") -> Done:
     """Run `.ci/run` in a checkout whose commands only fail if they match the regular expression `failing`."""
     python_programs = (".venv-full/bin/python", ".venv-full/bin/pytest")
-    for name in (".ci/install", ".ci/demo-on-python", ".ci/as-new-user", "bin/make", *python_programs):
+    for name in (".ci/install", ".ci/demo-of-wheel", ".ci/as-new-user", "bin/make", *python_programs):
         program = checkout / name
         program.parent.mkdir(parents=True, exist_ok=True)
         program.write_text(f'#!/bin/sh\necho {output}\n! echo {program.name} "$@" | grep -Ex "{failing}"\n')
@@ -69,7 +69,7 @@ def summary(done: Done) -> dict[str, str]:
 
 @pytest.mark.parametrize(
     ("failing", "failed"),
-    [("", []), ("python .* slow", ["slow"]), ("as-new-user.*|demo.*", ["demo", "test", "debian"])],
+    [("", []), ("python .* slow", ["slow"]), ("as-new-user.*|demo.*", ["demo", "test", "wheel"])],
 )
 def test_all_stages_run_and_each_failure_is_reported(tmp_path: Path, failing: str, failed: list[str]) -> None:
     done = run_ci(tmp_path, failing=failing)

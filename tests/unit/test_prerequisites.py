@@ -24,8 +24,7 @@ def make(*arguments, path=None):
 @pytest.mark.parametrize(
     ("setup", "remedy"),
     [
-        ("sys.version_info = (3, 10, 0)", "install Python 3.11 to 3.14"),
-        ("sys.version_info = (3, 15, 0)", "install Python 3.11 to 3.14"),
+        ("sys.version_info = (3, 13, 9)", "`uv python install 3.14`"),
         ("sys.modules['ensurepip'] = None", f"install the package python3.{sys.version_info.minor}-venv"),
         ("sys.modules['_sqlite3'] = None", "libsqlite3-dev"),
         ("sys.platform = 'darwin'", "with Linux"),
@@ -39,6 +38,14 @@ def test_unusable_python_or_system_gets_one_remedy(setup, remedy):
     assert done.status == 1
     _heading, problem = done.err.splitlines()
     assert remedy in problem
+
+
+@pytest.mark.parametrize(("minor", "glibc", "is_advised"), [(15, 36, True), (15, 39, False), (14, 36, False)])
+def test_newer_python_is_accepted_and_gets_advice_if_pip_fails(minor, glibc, is_advised):
+    setup = f"sys.version_info = (3, {minor}, 0); os.confstr = lambda _: 'glibc 2.{glibc}'"
+
+    assert check(setup, "envoy").status == 0
+    assert ("install Rust" in check(setup, "--after-failure").err) is is_advised
 
 
 def test_old_glibc_is_accepted_without_envoy():
@@ -68,16 +75,13 @@ def test_environment_of_another_or_a_removed_python_is_refused(tmp_path, python)
 
 
 @pytest.mark.parametrize(
-    ("default_version", "is_installed", "chosen"),
-    [("3, 15", True, "python3.14"), ("3, 15", False, "python3"), ("3, 11", True, "python3")],
+    ("target", "chosen"), [(sys.executable, "python3.14"), ("/bin/false", "python3"), ("", "python3")]
 )
-def test_default_python_is_replaced_only_if_it_is_too_new(tmp_path, default_version, is_installed, chosen):
+def test_shipped_python_is_the_default_if_it_runs(tmp_path, target, chosen):
+    """pyenv has a program for each of its versions, which fails unless that version is selected."""
     (tmp_path / "sed").symlink_to(shutil.which("sed"))
-    code = f"import sys; sys.version_info = ({default_version}, 0); exec(sys.argv[2])"
-    (tmp_path / "python3").write_text(f'#!/bin/sh\nexec {sys.executable} -c "{code}" -- "$2"\n')
-    (tmp_path / "python3").chmod(0o755)
-    if is_installed:
-        (tmp_path / "python3.14").symlink_to(sys.executable)
+    if target:
+        (tmp_path / "python3.14").symlink_to(target)
     without_environments = (f"VENV={tmp_path}/venv", f"FULL_VENV={tmp_path}/full")
 
     done = make(
