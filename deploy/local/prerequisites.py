@@ -22,6 +22,7 @@ HEADER_PACKAGES = {"ctypes": "libffi-dev", "sqlite3": "libsqlite3-dev", "ssl": "
 #: The programs whose package has another name.
 PROGRAM_PACKAGES = {
     "dpkg-deb": "dpkg",
+    "rpmbuild": "rpm (RHEL: rpm-build)",
     "actionlint": "actionlint (conda-forge)",
 }
 OTHER_PYTHON = (
