@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,6 +36,14 @@ ip link set peer0 up
 echo ready
 cat
 """
+#: The image for the build is the base, with the Python of these tests and this machine's CAs.
+BUILDER_VOLUMES = (f"--volume={sys.base_prefix}:/mnt:ro", "--volume=/etc/ssl/certs:/media:ro")
+BUILDER = (
+    "PATH=/mnt/bin:/usr/bin:/bin",
+    "LD_LIBRARY_PATH=/mnt/lib",
+    "SSL_CERT_FILE=/media/ca-certificates.crt",
+    "PIP_CERT=/media/ca-certificates.crt",
+)
 LIMITS = ("--ulimit=nofile=4096:4096", "--ulimit=nproc=4096:4096")
 RUN = ("run", "--network=host", "--cgroups=disabled", *LIMITS)
 
@@ -75,20 +82,6 @@ class Host:
         return int(self.podman("wait", name))
 
 
-def download_wheels(directory: Path) -> None:
-    """Download what the build needs, for the Python of the base."""
-    settings = tomllib.loads((REPO / "pyproject.toml").read_text())
-    project = settings["project"]
-    extras = project["optional-dependencies"]
-    needed = [*settings["build-system"]["requires"], *project["dependencies"], *extras["envoy"], *extras["container"]]
-    pip = [sys.executable, "-m", "pip", "--quiet"]
-    pinned = f"--constraint={REPO}/constraints.txt"
-    # This builds those that are published only as source.
-    run(*pip, "wheel", "--use-pep517", pinned, f"--wheel-dir={directory}", *needed)
-    for_base = ["--python-version=3.11", "--only-binary=:all:", f"--find-links={directory}"]
-    run(*pip, "download", pinned, *for_base, f"--dest={directory}", *needed)
-
-
 @pytest.fixture(scope="module")
 def directory() -> Iterator[Path]:
     """A directory with a shorter path than pytest's, because podman allows only 50 characters."""
@@ -100,17 +93,17 @@ def directory() -> Iterator[Path]:
 def host_with_image(directory: Path) -> Iterator[Host]:
     tree = root_tree(Path(os.environ.get("ROSTRA_LAB", REPO / "build/lab")))
     run("tar", "-C", str(tree), "-cf", f"{directory}/base.tar", ".")
-    download_wheels(directory / "wheels")
     command = ["unshare", "--mount", "--net", "sh", "-ec", HOLDER]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline() == b"ready\n"
         host = Host(holder.pid, directory)
         host.podman("import", f"{directory}/base.tar", "localhost/base")
-        offline = [f"--volume={directory}/wheels:/wheels:ro", "--build-arg=PIP_OPTIONS=--no-index --find-links=/wheels"]
-        options = ["--isolation=chroot", "--layers=false", "--build-arg=BASE=localhost/base", *LIMITS, *offline]
+        host.podman("import", *(f"--change=ENV {one}" for one in BUILDER), f"{directory}/base.tar", "localhost/builder")
+        images = ["--build-arg=BASE=localhost/base", "--build-arg=BUILDER=localhost/builder"]
+        options = ["--isolation=chroot", "--layers=false", *images, *LIMITS, *BUILDER_VOLUMES]
         build = host.podman_command("build", *options, "--tag=rostra", str(REPO))
-        build.remove("--net")  # apt needs this machine's mirror
+        build.remove("--net")  # the build downloads packages
         run(*build, timeout_s=900)
         yield host
 
@@ -129,6 +122,15 @@ def test_default_command_runs_a_development_agent_without_root(host: Host) -> No
     pid = host.podman("inspect", "--format={{.State.Pid}}", "dev")
     assert "Uid:\t100\t100" in Path(f"/proc/{pid}/status").read_text()
     assert host.stop("dev") == 0
+
+
+def test_image_runs_on_its_own_python(host: Host) -> None:
+    host.podman(*RUN, "--detach", "--name=dev", "rostra")
+    eventually("it has a leader", lambda: "8300" in host.output("curl", "-s", "127.0.0.2:8500/v1/status/leader"), 30, 1)
+    pid = host.podman("inspect", "--format={{.State.Pid}}", "dev")
+    (agent,) = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    assert Path(f"/proc/{agent}/comm").read_text() == "consul\n"
+    assert str(Path(f"/proc/{agent}/exe").readlink()).endswith("/opt/rostra/bin/python")
 
 
 @pytest.mark.parametrize("words", ["--env=CONSUL_BIND_INTERFACE=eth0 rostra", "rostra agent -dev -bind=0.0.0.0"])
