@@ -10,6 +10,7 @@ import re
 import signal
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from types import ModuleType
 from typing import TYPE_CHECKING
 
@@ -105,13 +106,10 @@ _PACKAGES = {
 NOUNS = {noun: summary for group in GROUPS.values() for noun, summary in group.items()}
 #: These commands run the user's program, which would inherit a limit on core dumps. Many others handle private keys.
 _KEEP_CORE_DUMPS = ("lock", "watch")
-#: These commands set up, run or examine a node, which cannot work without BLAKE2. The values are their exit statuses
-#: in that case: after 78, systemd does not restart a unit.
-_NEED_BLAKE2 = {"agent": 78, "server": 78, "connect": 1, "doctor": 2, "init": 1, "validate": 1}
-_NO_BLAKE2 = (
-    "this Python refuses the hash function BLAKE2, as it does in FIPS mode. Rostra does not support FIPS mode:"
-    " use a host without it"
-)
+#: These commands set up, run or examine a node, which is refused in FIPS mode. The values are their exit statuses in
+#: that case: after 78, systemd does not restart a unit.
+_REFUSED_IN_FIPS_MODE = {"agent": 78, "server": 78, "connect": 1, "doctor": 2, "init": 1, "validate": 1}
+FIPS_FLAG = "/proc/sys/crypto/fips_enabled"
 #: Either spelling of a subcommand is accepted.
 _SYNONYMS = {"ls": "list", "list": "ls"}
 #: Consul's commands that Rostra does not have, and what to use instead.
@@ -164,7 +162,7 @@ def _survive_signals(words: list[str]) -> None:
 
 
 def _report_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
-    """Ignore the failure to close a file whose constructor Ctrl-C has interrupted. Python 3.13 and later print it."""
+    """Ignore the failure to close a file whose constructor Ctrl-C has interrupted. Python would print it."""
     error = unraisable.exc_value
     if not (isinstance(error, AttributeError) and isinstance(error.obj, io.IOBase)):
         sys.__unraisablehook__(unraisable)
@@ -202,19 +200,24 @@ def _run(words: list[str]) -> int:
         from rostra.cli.command import did_you_mean
 
         return _fail(f"rostra: there is no command {noun!r}{did_you_mean(noun, NOUNS)} (rostra -h lists them)", 127)
-    if noun in _NEED_BLAKE2 and not _has_blake2():
-        return _fail(f"rostra {noun}: {_NO_BLAKE2}", _NEED_BLAKE2[noun])
+    if noun in _REFUSED_IN_FIPS_MODE and (sign := _sign_of_fips_mode()):
+        message = f"rostra {noun}: {sign}. Rostra does not support FIPS mode: use a host without it"
+        return _fail(message, _REFUSED_IN_FIPS_MODE[noun])
     return _run_noun(noun, rest)
 
 
-def _has_blake2() -> bool:
+def _sign_of_fips_mode() -> str:
+    """Return what shows that FIPS mode is on, or "". A bundle's OpenSSL ignores the mode, so the kernel is asked."""
     import hashlib
 
+    with suppress(OSError), open(FIPS_FLAG, "rb") as flag:
+        if flag.read().strip() == b"1":
+            return f"{FIPS_FLAG} is 1"
     try:
         hashlib.blake2b(digest_size=8)
     except AttributeError, TypeError, ValueError:
-        return False
-    return True
+        return "this Python refuses the hash function BLAKE2, as it does in FIPS mode"
+    return ""
 
 
 def _complete(is_wanted: bool) -> int:

@@ -10,7 +10,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from rostra.wire.values.pattern import pattern
@@ -162,6 +162,23 @@ def azure(keys: dict[str, str]) -> Iterator[str]:
         yield from (configuration.private_ip_address for configuration in interface.ip_configurations or ())
 
 
+@contextmanager
+def host_cas_for_sdks() -> Iterator[None]:
+    """Make the SDKs trust the host's CAs, unless their own settings name others. Without any, they keep certifi's."""
+    from rostra.runtime.clients.client_tls import host_certificates
+    from rostra.runtime.parsing.inputs import in_memory
+
+    certificates = host_certificates()
+    with in_memory(certificates) as path:
+        if certificates:
+            # An SDK may run a program for its credentials, which inherits the variables but not the descriptor.
+            shared = path.replace("self", os.readlink("/proc/self"))
+            os.environ.setdefault("HTTPLIB2_CA_CERTS", shared)
+            if "CURL_CA_BUNDLE" not in os.environ:
+                os.environ.setdefault("REQUESTS_CA_BUNDLE", shared)  # botocore reads it too
+        yield
+
+
 def _reason(provider: str, error: Exception) -> str:
     if isinstance(error, Incomplete):
         return str(error)
@@ -179,7 +196,8 @@ def main() -> int:
     keys = {key: value for key, value in json.load(sys.stdin).items() if value}
     addresses: list[str] = []
     try:
-        addresses.extend(filter(None, {"aws": aws, "gce": gce, "azure": azure}[provider](keys)))
+        with host_cas_for_sdks():
+            addresses.extend(filter(None, {"aws": aws, "gce": gce, "azure": azure}[provider](keys)))
     except Exception as e:  # each SDK has many types of its own
         if not addresses:
             print(_reason(provider, e))

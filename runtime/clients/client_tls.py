@@ -1,31 +1,48 @@
 """TLS contexts for connections to health check targets, external providers, telemetry collectors and the HTTPS API.
 
-Certificates are verified by the rules of Go's client, which Consul uses, and not by the defaults of the running Python,
-which changed in 3.13. Pass a context from here to every library that would otherwise create its own. Connections
-between nodes (`runtime/tls/contexts.py`) and between proxies (`connect_proxy/tls.py`) have their own contexts.
+Certificates are verified by the rules of Go's client, which Consul uses, and not by Python's defaults. Pass a context
+from here to every library that would otherwise create its own. Connections between nodes (`runtime/tls/contexts.py`)
+and between proxies (`connect_proxy/tls.py`) have their own contexts.
+
+A client that is given no CA trusts the host's: a bundle and the hashed files of some directories. `SSL_CERT_FILE`
+replaces the bundle, and `SSL_CERT_DIR` the directories. OpenSSL's defaults do not find the host's CAs if Python has its
+own copy of OpenSSL, as in a release of Rostra or from conda.
 """
 
+import os
 import re
 import ssl
 from contextlib import suppress
 
 from rostra.runtime.parsing.inputs import in_memory
 
+#: The CA bundles of Debian, RHEL and SUSE. The last is for other distributions, whose own Python knows the path.
+HOST_BUNDLES = (
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "/etc/ssl/ca-bundle.pem",
+    ssl.get_default_verify_paths().openssl_cafile,
+)
+HOST_DIRECTORIES = ("/etc/ssl/certs", "/etc/pki/tls/certs")
+_HASHED_NAME = re.compile(r"[0-9a-f]{8}\.\d+")
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 _CRL = re.compile(r"-----BEGIN X509 CRL-----[^-]+-----END X509 CRL-----")
 
 
 def client_context(*, ca_file: str = "", ca_path: str = "", ca_pem: str = "", verify: bool = True) -> ssl.SSLContext:
-    """Return a context that trusts the given CAs, or the system's if none is given.
+    """Return a context that trusts the given CAs, or the host's if none is given.
 
-    Loading the system's CAs takes tens of milliseconds, so do not call this on an event loop.
-    Raises OSError (which includes ssl.SSLError) if the CAs cannot be loaded.
+    Loading the host's CAs takes tens of milliseconds, so do not call this on an event loop.
+    Raises OSError (which includes ssl.SSLError) if the given CAs cannot be loaded.
     """
-    context = ssl.create_default_context(cafile=ca_file or None, capath=ca_path or None, cadata=ca_pem or None)
-    # Strict mode, the default from Python 3.13, rejects a CA without a key usage, as `openssl req -x509` makes it.
+    if ca_file or ca_path or ca_pem:
+        context = ssl.create_default_context(cafile=ca_file or None, capath=ca_path or None, cadata=ca_pem or None)
+    else:
+        context = ssl.create_default_context(capath=":".join(_host_directories()))
+        with suppress(OSError):  # the handshake then reports an unknown CA
+            context.load_verify_locations(_host_file())
+    # Strict mode rejects a CA without a key usage, as `openssl req -x509` makes it.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    # Every trusted certificate is a trust anchor, even an intermediate. Python before 3.13 requires a root.
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -39,6 +56,32 @@ def context_from_pems(ca_pem: str, client_pem: str) -> ssl.SSLContext:
         with in_memory(client_pem) as path:
             context.load_cert_chain(path, password="")
     return context
+
+
+def host_bundle() -> str:
+    """Return the path of the host's CA bundle, for Envoy, which takes no directory and needs a file that exists."""
+    return next(filter(os.path.isfile, (_host_file(), *HOST_BUNDLES)), HOST_BUNDLES[0])
+
+
+def host_certificates() -> str:
+    """Return the PEM of all the host's CAs, for a library that takes one file and no context. Blocks."""
+    paths = [_host_file()]
+    for directory in _host_directories():
+        with suppress(OSError):
+            paths += [os.path.join(directory, name) for name in os.listdir(directory) if _HASHED_NAME.fullmatch(name)]
+    found = []
+    for path in paths:
+        with suppress(OSError), open(path, encoding="ascii", errors="ignore") as file:
+            found += _CERTIFICATE.findall(file.read())
+    return "\n".join(dict.fromkeys(found))
+
+
+def _host_file() -> str:
+    return os.environ.get("SSL_CERT_FILE") or next(filter(os.path.isfile, HOST_BUNDLES), HOST_BUNDLES[0])
+
+
+def _host_directories() -> list[str]:
+    return [*filter(None, os.environ.get("SSL_CERT_DIR", "").split(":"))] or [*HOST_DIRECTORIES]
 
 
 def without_revoked_roots(bundle: str) -> str:

@@ -123,7 +123,7 @@ def main(directory, *entries):
     server.socket = context.wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     url = f"https://127.0.0.1:{server.server_port}"
-    os.environ |= dict.fromkeys(("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "HTTPLIB2_CA_CERTS"), cert)
+    os.environ["SSL_CERT_FILE"] = cert
     os.environ |= {"AZURE_AUTHORITY_HOST": url, "HOME": directory}
     metadata = ThreadingHTTPServer(("127.0.0.1", 0), Stub)
     threading.Thread(target=metadata.serve_forever, daemon=True).start()

@@ -6,8 +6,6 @@ A remote key set is compiled so that Envoy can fetch it. For its own Envoys, the
 """
 
 import base64
-import os
-import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from hashlib import blake2b
@@ -31,16 +29,11 @@ from rostra.agent.xds.shapes import (
 from rostra.agent.xds.upstreams.clusters import add_cluster
 from rostra.connect_proxy.snapshot import Endpoint
 from rostra.mesh.fields import Json, dotted, snake
+from rostra.runtime.clients.client_tls import host_bundle
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.values.address import is_address
 from rostra.wire.values.durations import MILLISECOND, SECOND
 
-#: The CA bundles of Debian, RHEL and SUSE.
-_BUNDLES = (
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/ssl/ca-bundle.pem",
-)
 #: Envoy logs each failed fetch, and would repeat it every second.
 _REFETCH = "5s"
 
@@ -64,11 +57,6 @@ class FetchSettings(NamedTuple):
     retries: int
     backoff_s: float
     backoff_max_s: float
-
-
-def system_bundle() -> str:
-    """Return the path of the host's CA bundle. Keys are never fetched from an unverified TLS server."""
-    return ssl.get_default_verify_paths().cafile or next(filter(os.path.isfile, _BUNDLES), _BUNDLES[0])
 
 
 def source(compiled: Compiled, name: str, entry: Json) -> Json:
@@ -170,7 +158,7 @@ def _remote(compiled: Compiled, name: str, remote: Json) -> Json:
     if trust := way.get("TLSCertificates"):  # other CAs must change the filter, which then discards its keys
         cluster += "~" + blake2b(repr(trust).encode(), digest_size=4).hexdigest()
     if is_tls:
-        trusted = snake(way.get("TLSCertificates", {}).get("TrustedCA")) or {"filename": system_bundle()}
+        trusted = snake(way.get("TLSCertificates", {}).get("TrustedCA")) or {"filename": host_bundle()}
         settings |= tls.to_outside(tls.add_trusted(compiled, trusted), host)
     issuer = Endpoint(host, url.port or (443 if is_tls else 80))
     cluster = add_cluster(compiled, cluster, ((issuer,),), settings | defaults.pool("http", defaults.NO_REUSE))

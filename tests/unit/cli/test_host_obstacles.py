@@ -19,6 +19,14 @@ def test_fips_mode_is_named_at_startup(rostra_cli, monkeypatch, command, error):
     assert "does not support FIPS mode" in done.err
 
 
+@pytest.mark.parametrize("flag", ["0", "1"])
+def test_kernel_in_fips_mode_is_refused_although_python_has_blake2(rostra_cli, monkeypatch, tmp_path, flag):
+    (tmp_path / "fips_enabled").write_text(f"{flag}\n")
+    monkeypatch.setattr("rostra.cli.main.FIPS_FLAG", str(tmp_path / "fips_enabled"))
+    done = rostra_cli("agent", "-config-file=/missing")
+    assert ("fips_enabled is 1. Rostra does not support FIPS mode" in done.err) == (flag == "1")
+
+
 @pytest.mark.parametrize(("scope", "remedy"), [(1, "SystemCallFilter"), (2, "ptrace_scope is 2")])
 def test_yama_is_named_if_it_forbids_resets(monkeypatch, tmp_path, scope, remedy):
     (tmp_path / "scope").write_text(f"{scope}\n")

@@ -1,14 +1,17 @@
-"""Every TLS client accepts the certificates that Go accepts, on every Python, and says why it rejects one."""
+"""Every TLS client accepts the certificates that Go accepts, trusts the host's CAs, and says why it rejects one."""
 
 import asyncio
 import datetime
+import hashlib
 import http.server
 import ipaddress
+import os
 import ssl
 import threading
 from collections import defaultdict
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from cryptography import x509
@@ -19,10 +22,12 @@ from rostra.agent.checks import http as http_check
 from rostra.agent.checks import http2
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import AgentTls, use_agent_tls
+from rostra.agent.cluster import clouds
 from rostra.agent.telemetry.outbox import Collector
 from rostra.cli.api import client_for
 from rostra.cli.errors import Failed
 from rostra.cli.jobs import handlers
+from rostra.runtime.clients import client_tls
 from rostra.runtime.clients.http_client import Unreachable, fetch
 from rostra.runtime.network.targets import ANYWHERE
 
@@ -31,7 +36,7 @@ PEM = serialization.Encoding.PEM
 
 
 def certificate(name, issuer=None, *, is_ca):
-    """Without key usage and key identifiers, which Python 3.13 requires by default and Go does not."""
+    """Without key usage and key identifiers, which Python requires by default and Go does not."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name}")
     now = datetime.datetime.now(datetime.UTC)
@@ -84,26 +89,40 @@ def server(tmp_path_factory):
 
 
 @pytest.fixture
-def trust(server, tmp_path, monkeypatch):
-    """Make one certificate the system's only CA, and give this Python the strict default of 3.13."""
-    original = ssl.create_default_context
+def host(tmp_path, monkeypatch):
+    """The root directory of a host without CAs, and without the variables that name some."""
+    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "HTTPLIB2_CA_CERTS"):
+        monkeypatch.delenv(name, raising=False)
+    for name in ("HOST_BUNDLES", "HOST_DIRECTORIES"):
+        monkeypatch.setattr(client_tls, name, [f"{tmp_path}{path}" for path in getattr(client_tls, name)])
+    use_agent_tls(AgentTls())
+    handlers._tls_context.cache_clear()
+    yield tmp_path
+    use_agent_tls(AgentTls())
+    handlers._tls_context.cache_clear()
 
-    def strict(*args, **options):
-        context = original(*args, **options)
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        return context
+
+@pytest.fixture
+def trust(server, host, monkeypatch):
+    """Make one certificate the host's only CA."""
 
     def only(name):
-        (tmp_path / "ca.pem").write_text(server.trusted[name])
-        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
-        return str(tmp_path / "ca.pem")
+        monkeypatch.setenv("SSL_CERT_FILE", written(host / "ca.pem", server.trusted[name]))
+        return str(host / "ca.pem")
 
-    monkeypatch.setattr(ssl, "create_default_context", strict)
-    use_agent_tls(AgentTls())
-    handlers._tls_context.cache_clear()
-    yield only
-    use_agent_tls(AgentTls())
-    handlers._tls_context.cache_clear()
+    return only
+
+
+def written(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return str(path)
+
+
+def hashed_name(common_name):
+    """Return the file name under which OpenSSL looks a CA up in a directory."""
+    canonical = x509.Name.from_rfc4514_string(f"CN={common_name}").public_bytes()[2:]
+    return hashlib.sha1(canonical).digest()[3::-1].hex() + ".0"
 
 
 # Each client returns "" if its request succeeded, and otherwise the error that the user sees.
@@ -122,7 +141,7 @@ def h2ping_check(server, ca_file):
 
 def provider(server, ca_file):
     try:
-        fetch(server.url, Path(ca_file).read_text(), {}, timeout_s=30)
+        fetch(server.url, ca_file and Path(ca_file).read_text(), {}, timeout_s=30)
     except Unreachable as error:
         return str(error)
     return ""
@@ -158,6 +177,13 @@ def command_line(server, ca_file):
     return ""
 
 
+def cloud_sdk(server, ca_file):
+    """Each SDK loads only the file that its variable names."""
+    with mock.patch.dict(os.environ), clouds.host_cas_for_sdks():
+        files = {os.environ.get(name) for name in ("REQUESTS_CA_BUNDLE", "HTTPLIB2_CA_CERTS")}
+        return provider(server, files.pop()) if files != {None} else "the SDKs keep their own CAs"
+
+
 def ansible_module(server, ca_file):
     import runpy
 
@@ -191,6 +217,63 @@ def test_certificate_of_a_plain_private_ca_is_accepted(server, trust, client, an
 @pytest.mark.parametrize("client", CLIENTS)
 def test_certificate_of_an_unknown_ca_is_rejected_with_the_reason(server, trust, client):
     assert "unable to get local issuer certificate" in client(server, trust("other"))
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "etc/ssl/certs/ca-certificates.crt",
+        "etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+        "etc/ssl/ca-bundle.pem",
+        f"etc/ssl/certs/{hashed_name('root')}",
+        f"etc/pki/tls/certs/{hashed_name('root')}",
+    ],
+    ids=["Debian", "RHEL", "SUSE", "directory", "directory of RHEL"],
+)
+@pytest.mark.parametrize("client", [https_check, provider, collector, watch_handler, command_line, cloud_sdk])
+def test_client_without_a_ca_trusts_the_hosts(server, host, client, path):
+    written(host / path, server.trusted["root"])
+    assert client(server, "") == ""
+
+
+@pytest.mark.parametrize("client", [provider, collector_with_ca, command_line])
+def test_client_with_a_ca_does_not_trust_the_hosts(server, host, client):
+    written(host / "etc/ssl/ca-bundle.pem", server.trusted["root"])
+    assert "unable to get local issuer" in client(server, written(host / "own.pem", server.trusted["other"]))
+
+
+@pytest.mark.parametrize("client", [provider, cloud_sdk])
+def test_variables_replace_the_hosts_file_and_directories_separately(server, host, client, monkeypatch):
+    written(host / "etc/ssl/ca-bundle.pem", server.trusted["root"])
+    written(host / "etc/ssl/certs" / hashed_name("root"), server.trusted["root"])
+    monkeypatch.setenv("SSL_CERT_FILE", written(host / "other.pem", server.trusted["other"]))
+    assert client(server, "") == ""
+    monkeypatch.setenv("SSL_CERT_DIR", f"{host}/missing:{host}/own")
+    assert "unable to get local issuer" in client(server, "")
+    written(host / "own" / hashed_name("root"), server.trusted["root"])
+    assert client(server, "") == ""
+
+
+def test_unusable_bundle_of_the_host_rejects_certificates_with_the_reason(server, host):
+    written(host / "etc/ssl/ca-bundle.pem", "")
+    assert "unable to get local issuer" in provider(server, "")
+    assert cloud_sdk(server, "") == "the SDKs keep their own CAs"
+
+
+def test_cloud_sdks_keep_the_cas_that_their_own_variables_name(server, trust, monkeypatch):
+    trust("root")
+    monkeypatch.setenv("CURL_CA_BUNDLE", "/own")
+    monkeypatch.setenv("HTTPLIB2_CA_CERTS", "/own")
+    with mock.patch.dict(os.environ), clouds.host_cas_for_sdks():
+        assert "REQUESTS_CA_BUNDLE" not in os.environ
+        assert os.environ["HTTPLIB2_CA_CERTS"] == "/own"
+
+
+def test_bundle_for_envoy_is_the_first_that_exists(host, monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", str(host / "own.pem"))
+    of_rhel = written(host / "etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem", "")
+    assert client_tls.host_bundle() == of_rhel
+    assert written(host / "own.pem", "") == client_tls.host_bundle()
 
 
 def test_certificate_for_another_name_is_rejected_with_the_reason(server, trust):

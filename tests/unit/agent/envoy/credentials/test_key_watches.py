@@ -3,7 +3,6 @@
 import base64
 import json
 import os
-import ssl
 import threading
 from contextlib import closing
 
@@ -152,12 +151,6 @@ def test_malformed_key_sets_are_refused():
 
 def test_order_of_keys_is_no_change():
     assert normalized(b'{"keys": [{"a": 1, "b": 2}, {}]}') == normalized(b'{"keys": [{}, {"b": 2, "a": 1}], "at": 5}')
-
-
-def test_ca_bundle_of_rhel_is_found(monkeypatch):
-    monkeypatch.setenv(ssl.get_default_verify_paths().openssl_cafile_env, "/missing")
-    monkeypatch.setattr("os.path.isfile", lambda path: str(path).startswith("/etc/pki/"))
-    assert jwt_keys.system_bundle() == "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
 
 
 async def test_provider_that_is_used_again_starts_with_its_current_keys(issuer, watches):
