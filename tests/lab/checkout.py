@@ -1,21 +1,15 @@
-"""Lab hosts that run this checkout under the units of docs/operate/systemd.md, without Ansible."""
+"""Lab hosts that run this checkout's bundle under the units of docs/operate/systemd.md, without Ansible."""
 
 import json
 import re
-import shutil
-import sys
-import sysconfig
 from collections.abc import Iterable
 from pathlib import Path
 
-import pytest
-
-import rostra
-from tests.lab.hosts import Host, Lab
+from tests.lab.hosts import Host, Lab, run
 from tests.support.processes import REPO, eventually
 
 #: A test can inject a fault into the agent's start with /opt/fault.py.
-LAUNCHER = """#!/usr/bin/python3
+LAUNCHER = """#!/opt/rostra/bin/python
 import os, signal, sys, time
 if sys.argv[1] == "agent" and os.path.exists("/opt/fault.py"):
     from rostra.agent import main as entry
@@ -25,20 +19,15 @@ sys.exit(main())
 """
 
 
-def checkout_layer(lab: Lab) -> Path:
-    """Return a directory with this checkout, its libraries and the units, to put over the lab's root tree."""
-    if not (lab.tree / f"usr/bin/python3.{sys.version_info.minor}").exists():
-        pytest.skip("needs the Python version of the lab's hosts")
+def checkout_layer(lab: Lab, archive: Path) -> Path:
+    """Return a directory with an archive of `make wheelhouse` and the units, to put over the lab's root tree."""
     layer = lab.directory / "layer"
-    libraries = sysconfig.get_path("purelib")
-    unused = shutil.ignore_patterns("ansible*", "mypy*", "playwright*", "boto*", "azure*")
-    shutil.copytree(libraries, layer / "opt/packages", ignore=unused)
-    shutil.copytree(Path(rostra.__file__).parent, layer / "opt/packages/rostra")
     units = re.findall(r"^```ini\n(.*?)^```", (REPO / "docs/operate/systemd.md").read_text(), re.MULTILINE | re.DOTALL)
+    (layer / "opt/rostra").mkdir(parents=True)
+    run("tar", "-C", str(layer / "opt/rostra"), "-xf", str(archive))
     files = {
         "opt/rostra/bin/rostra": LAUNCHER,
         "usr/local/bin/rostra": LAUNCHER,
-        "usr/lib/python3/dist-packages/checkout.pth": "/opt/packages",
         "etc/systemd/system/rostra.service": units[0].replace("RestartSec=2", "RestartSec=90"),
         "etc/systemd/system/rostra-server.service": units[1],
     }

@@ -19,14 +19,13 @@ FILES = {
     # The lab has no way out, so unbound must not try the root servers.
     "etc/unbound/conf.d/lab.conf": "server:\n  do-not-query-address: 128.0.0.0/1\n  do-ip6: no\n",
 }
-#: firewalld keeps Debian's Python, under a name that the role does not search.
+#: firewalld keeps Debian's Python, under another name.
 CONVERT = f"""
 useradd --create-home --password '*' {USER}
 install -D --owner={USER} ~root/.ssh/authorized_keys ~{USER}/.ssh/authorized_keys
 mv /usr/bin/python3.11 /usr/libexec/platform-python
 sed -i '1s|/usr/bin/python3|/usr/libexec/platform-python|' /usr/sbin/firewalld /usr/bin/firewall-*cmd
 ln -sf /opt/python3.9/bin/python3.9 /usr/bin/python3
-ln -s /opt/python3.12/bin/python3.12 /usr/local/bin/python3.12
 install -D -m 644 /etc/ssl/certs/ca-certificates.crt /etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem
 systemctl status --no-pager unbound
 rm -r /usr/bin/dpkg* /usr/bin/apt* /var/lib/dpkg /etc/debian_version /etc/ssl/certs /etc/unbound/unbound.conf.d
@@ -34,16 +33,15 @@ rm -r /usr/bin/dpkg* /usr/bin/apt* /var/lib/dpkg /etc/debian_version /etc/ssl/ce
 
 
 def root_tree(cache: Path) -> Path:
-    """Return a Debian with firewalld, and with Python 3.9 and 3.12 from conda-forge in /opt. It is built once."""
+    """Return a Debian with firewalld, and with RHEL 9's version of Python from conda-forge. It is built once."""
     tree = hosts.root_tree(cache / "hardened", packages=PACKAGES)
-    for version in ("3.9", "3.12"):
-        prefix = tree / f"opt/python{version}"
-        if not prefix.exists():
-            partial = tree / "opt/partial"
-            shutil.rmtree(partial, ignore_errors=True)
-            create = ("micromamba", "create", "--yes", "--quiet", "--channel=conda-forge", f"--prefix={partial}")
-            hosts.run(*create, f"--relocate-prefix=/opt/{prefix.name}", f"python={version}")
-            partial.rename(prefix)
+    prefix = tree / "opt/python3.9"
+    if not prefix.exists():
+        partial = tree / "opt/partial"
+        shutil.rmtree(partial, ignore_errors=True)
+        create = ("micromamba", "create", "--yes", "--quiet", "--channel=conda-forge", f"--prefix={partial}")
+        hosts.run(*create, f"--relocate-prefix=/opt/{prefix.name}", "python=3.9")
+        partial.rename(prefix)
     return tree
 
 

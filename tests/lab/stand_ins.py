@@ -33,8 +33,12 @@ sys.exit(main())
 _INSPECTED = {
     **dict.fromkeys(("needs_installation", "needs_file", "needs_envoy_package", "needs_activation"), False),
     **dict.fromkeys(("has_firewalld", "has_rules", "has_reserved_ports", "has_opened_ports", "has_package"), False),
-    **dict.fromkeys(("is_new", "is_noexec", "has_foreign_consul_command"), False),
-    **{name: [] for name in ("pythons", "missing_programs", "hidden_directories", "anchors", "imported_services")},
+    **dict.fromkeys(("is_new", "is_fips", "is_noexec", "has_foreign_consul_command"), False),
+    **{
+        name: [] for name in ("active_addons", "missing_programs", "hidden_directories", "anchors", "imported_services")
+    },
+    "has_version": True,
+    "bundle": {},
     "kernel": [6, 1],
     "glibc": [2, 36],
     "systemd": 252,

@@ -10,10 +10,10 @@ import pytest
 
 from tests.lab.checkout import checkout_layer, start_cluster, write_files
 from tests.programs.applications.servers import PREFIX, needs_servers
+from tests.support.lab.builds import built
 from tests.support.processes import REPO, eventually
-from tests.support.traffic import needs_envoy
 
-pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(900), needs_envoy, needs_servers]
+pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(900), needs_servers]
 
 MANAGEMENT = "0e3b4f6a-6d0c-4b4e-8f57-0d5a3c1f9b21"
 ROUNDS = 3
@@ -59,12 +59,12 @@ def from_guide(language):
 
 
 def test_documented_unit_restarts_without_failed_calls(lab):
-    layer = checkout_layer(lab)
+    layer = checkout_layer(lab, built("wheelhouse", "ENVOY=1"))
     shutil.copytree(next(PREFIX.glob("python/lib/*/site-packages/gunicorn")), layer / "opt/packages/gunicorn")
     files = {
         "etc/systemd/system/web.service": from_guide("ini"),
         "etc/web/service.hcl": from_guide("hcl"),
-        "opt/web/bin/gunicorn": '#!/bin/sh\nexec python3 -m gunicorn "$@"',
+        "opt/web/bin/gunicorn": '#!/bin/sh\nPYTHONPATH=/opt/packages exec python3 -m gunicorn "$@"',
         "opt/web/app.py": APPLICATION,
         "opt/caller.py": CALLER,
         "opt/services.hcl": OTHER_SERVICES,

@@ -1,6 +1,7 @@
-"""A server that imitates a hardened RHEL 9, and a Debian client with another Python, from one inventory."""
+"""A server that imitates a hardened RHEL 9, and a Debian client, from one inventory."""
 
 import json
+import os
 import sys
 
 import pytest
@@ -15,8 +16,13 @@ from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(2400)]
 
-#: Red Hat's Python in FIPS mode.
-FIPS = "import hashlib; hashlib.blake2b = lambda data=b'': hashlib.new('disabled')"
+#: Shows the host's processes the flag of a kernel in FIPS mode. The kernel of the lab may lack its directory.
+FIPS = """
+mkdir -p /run/fips/crypto /run/fips/kernel/random
+echo 1 > /run/fips/crypto/fips_enabled
+cp /proc/sys/kernel/random/boot_id /run/fips/kernel/random
+mount --bind /run/fips /proc/sys
+"""
 #: An address of the client that the inventory does not list.
 OUTSIDE = f"{hosts.NETWORK}.200"
 CONNECT_FROM_A_MESH_PORT = f"import socket; socket.create_connection(('{OUTSIDE}', 22), 30, ('', 21100))"
@@ -50,8 +56,8 @@ def controller_of(lab, archives):
 
 @pytest.fixture(scope="module")
 def bare(lab):
-    archive = built("wheelhouse", "FOR=3.11 3.12", "ENVOY=1")
-    return controller_of(lab, archive.with_name(archive.name.replace("py3.12", "py*")))
+    archive = built("wheelhouse", "ENVOY=1")
+    return controller_of(lab, archive.with_name(archive.name.replace(os.uname().machine, "*")))
 
 
 @pytest.fixture(scope="module")
@@ -66,14 +72,11 @@ def ansible(bare):
 
 
 def interrupt_installation(ansible):
-    """Leave the client with a package that pip has recorded, but whose files were not written."""
+    """Leave the client with parts of the files, both beside the archive and in their place."""
     name = ansible.inventory["all"]["vars"]["rostra_wheelhouse"].rpartition("/")[2]
-    version = name.split("-")[1]
-    script = """
-    mkdir -p "/opt/rostra/$0/lib/python3.11/site-packages/rostra-$0.dist-info" && cd "$_"
-    printf 'Name: rostra\\nVersion: %s\\n' "$0" > METADATA
-    """
-    ansible.lab.hosts["web-1"].said("bash", "-ec", script, version)
+    version = name.removeprefix("rostra-").removesuffix("-*.tar.gz")
+    script = 'for root in "$0" wheels/unpacked/root; do install -D /dev/null "/opt/rostra/$root/bin/python"; done'
+    ansible.lab.hosts["web-1"].said("sh", "-ec", script, version)
 
 
 def refusal(ansible, **variables):
@@ -84,28 +87,23 @@ def refusal(ansible, **variables):
 
 
 def test_unsupported_server_stops_the_play_before_any_change(bare):
-    fips = bare.lab.hosts["api-1"].directory / "root/opt/python3.12/lib/python3.12/site-packages/fips.pth"
-    fips.write_text(FIPS)
-    output = refusal(bare)
-    fips.unlink()
-    assert "/opt/python3.9/bin/python3.9 is too old" in output
-    assert "needs a host without FIPS mode" in output
+    api = bare.lab.hosts["api-1"]
+    api.said("sh", "-ec", FIPS)
+    try:
+        assert "api-1: the host is in FIPS mode" in refusal(bare)
+    finally:
+        api.said("umount", "/proc/sys")
 
 
-def test_preflight_names_unusable_pythons_packages_and_directories(bare):
-    host = bare.lab.hosts["web-1"]
-    python = host.said("sh", "-c", "echo ~root/python").strip()
-    host.said("cp", "/usr/bin/python3", python)
+def test_preflight_names_unusable_packages_and_directories(bare):
     (bare.lab.directory / "a_arm64.deb").touch()
-    output = refusal(bare, rostra_python=python, rostra_envoy_package="a_arm64.deb", rostra_install_dir="/tmp/rostra")
-    assert f"{python} is in a home or temporary directory" in output
-    assert f"{python} cannot be run" in output
+    output = refusal(bare, rostra_envoy_package="a_arm64.deb", rostra_install_dir="/tmp/rostra")
     assert "rostra_envoy_package needs Debian or Ubuntu" in output
     assert "/tmp/rostra is mounted with noexec" in output
 
 
 def test_debian_package_is_accepted_only_on_debian(bare):
-    package = bare.lab.directory / "rostra_1.0.0+py3.11_amd64.deb"
+    package = bare.lab.directory / "rostra_1.0.0-1_amd64.deb"
     package.touch()
     output = refusal(bare, rostra_package=str(package), rostra_envoy=False)
     assert "api-1: rostra_package needs Debian or Ubuntu" in output

@@ -70,7 +70,11 @@ def transparent_connection(host):
 def test_upgrade_keeps_the_redirect_of_a_release_across_firewall_reloads(lab, host):
     shutil.copytree(release(VERSIONS[0], lab.directory)["PYTHONPATH"], host.directory / "root/opt/released")
     host.said("systemctl", "enable", "--now", "nftables")
-    host.said("env", "PYTHONPATH=/opt/released", *CONFIRM)
+    (packages,) = host.directory.glob("root/usr/lib/rostra/lib/python3*/site-packages")
+    (packages / "released.pth").write_text("import sys; sys.path.insert(0, '/opt/released')")
+    assert f"Rostra v{VERSIONS[0]}\n" in host.said("rostra", "version")
+    host.said(*CONFIRM)
+    (packages / "released.pth").unlink()
     with transparent_connection(host) as connection:
         host.said("dpkg", "--install", f"/srv/{built('deb').name}")
         assert findings(host, "redirect") == [("healthy", "")]

@@ -39,11 +39,11 @@ UNAFFECTED = "s-frozen"
 
 
 @pytest.fixture(scope="module")
-def layer(lab: Lab) -> Path:
+def layer(lab: Lab, wheelhouse: Path) -> Path:
     consul = os.environ.get("ROSTRA_CONSUL_BIN")
     if not consul:
         pytest.skip("needs ROSTRA_CONSUL_BIN")
-    layer = checkout_layer(lab)
+    layer = checkout_layer(lab, wheelhouse)
     write_files(layer, {"opt/program": PROGRAM})
     shutil.copy(consul, layer / "opt/rostra/bin/consul")
     return layer

@@ -1,4 +1,4 @@
-"""Debian 13 beside Debian 12 in one cluster, each with the wheelhouse for its Python, and with Envoy."""
+"""Debian 13 beside Debian 12 in one cluster, from one archive, and with Envoy."""
 
 from pathlib import Path
 
@@ -16,13 +16,12 @@ pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
 def test_hosts_of_two_debian_releases_carry_tcp_and_http(lab: hosts.Lab, wheelhouse: Path) -> None:
     installed(lab)
-    newer = built("wheelhouse", "FOR=3.13")
     envoy = built("envoy-deb")
     web = lab.add("web-1", hosts.root_tree(TREES, "trixie"))
     api = lab.add("api-1")
 
-    def group(host: hosts.Host, wheels: Path) -> dict[str, object]:
-        about = {"ansible_host": host.address, "rostra_wheelhouse": str(wheels)}
+    def group(host: hosts.Host) -> dict[str, object]:
+        about = {"ansible_host": host.address, "rostra_wheelhouse": str(wheelhouse)}
         return {"hosts": {host.name: about | {"rostra_services": [SERVICES[host.name]]}}}
 
     common: dict[str, object] = {
@@ -31,7 +30,7 @@ def test_hosts_of_two_debian_releases_carry_tcp_and_http(lab: hosts.Lab, wheelho
         "rostra_envoy_package": str(envoy),
         "rostra_config_entries": [intentions(Action="allow")],
     }
-    children = {"rostra_servers": group(web, newer), "rostra_agents": group(api, wheelhouse)}
+    children = {"rostra_servers": group(web), "rostra_agents": group(api)}
     ansible = Ansible(lab, {"all": {"vars": common, "children": children}})
     done = ansible.play("site")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -55,8 +54,8 @@ def test_hosts_of_two_debian_releases_carry_tcp_and_http(lab: hosts.Lab, wheelho
 
     answers("/admin", "403 web => api: Permissions[0]")
     answers("/", "200 None")
-    # The header shows that api's sidecar is Envoy. So must web's be, on the newer Python.
-    assert web.said("python3", "-c", "import sys; print(sys.version_info >= (3, 13))") == "True\n"
+    # The header shows that api's sidecar is Envoy. So must web's be, on the newer Debian.
+    assert web.said("cat", "/etc/debian_version").startswith("13")
     assert web.said("pgrep", "--full", "^envoy ")
     eventually("doctor finds no fault", lambda: web.said("rostra", "doctor"), 20)
     again = ansible.play("site")

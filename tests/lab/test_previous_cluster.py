@@ -14,13 +14,13 @@ pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.alone, pytest.mark.
 
 
 def test_upgrade_fails_no_call_and_the_play_still_owns_its_denies(lab, wheelhouse):
-    installed(lab, released_collection(lab, PREVIOUS_LEVEL_VERSION))
+    installed(lab, released_collection(PREVIOUS_LEVEL_VERSION))
     about = {name: {"ansible_host": lab.add(name).address} for name in (*SERVERS, *SERVICES)}
     sources = [{"Name": "*", "Action": "allow"}, {"Name": "batch", "Action": "deny"}]
     common = {
         "ansible_user": "root",
         "ansible_python_interpreter": "/usr/bin/python3",
-        "rostra_wheelhouse": str(released_wheelhouse(lab, PREVIOUS_LEVEL_VERSION)),
+        "rostra_wheelhouse": str(released_wheelhouse(PREVIOUS_LEVEL_VERSION)),
         "rostra_upgrade_hold": 2,
         "rostra_intentions": [{"source": "web", "destination": "api"}],
         "rostra_config_entries": [{"Kind": "service-intentions", "Name": "db", "Sources": sources}],
@@ -41,7 +41,7 @@ def test_upgrade_fails_no_call_and_the_play_still_owns_its_denies(lab, wheelhous
         play(ansible, "site")
 
     assert loads["web-1"]["failed"] == {"write": [], "question": [], "call": []}
-    assert {host.said("readlink", "/opt/rostra/current").strip() for host in lab.hosts.values()} == {__version__}
+    assert {host.said("rostra", "version").split()[1] for host in lab.hosts.values()} == {f"v{__version__}"}
     sources.pop()
     play(ansible, "site", "--limit=s1")
     assert lab.hosts["s1"].said("rostra", "intention", "check", TOKEN, "batch", "db") == "Allowed\n"

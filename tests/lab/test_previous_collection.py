@@ -5,9 +5,11 @@ import re
 import pytest
 
 from tests.support.lab.collection import Ansible, installed, released_collection
+from tests.support.lab.packages import released_wheelhouse
 from tests.support.lab.plays import play
 from tests.support.lab.site import APPLICATION, REACH, SERVICES
 from tests.support.processes import eventually
+from tests.support.releases import VERSIONS
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -22,11 +24,11 @@ open("/run/response", "wb").write(connection.recv(12))
 """
 
 
-def test_takeover_changes_only_the_units_and_closes_no_connection(lab, wheelhouse):
-    installed(lab, released_collection(lab))
+def test_takeover_changes_only_the_units_and_closes_no_connection(lab):
+    installed(lab, released_collection())
     about = {name: {"ansible_host": lab.add(name).address, "rostra_services": [SERVICES[name]]} for name in SERVICES}
     common = {
-        "rostra_wheelhouse": str(wheelhouse),
+        "rostra_wheelhouse": str(released_wheelhouse(VERSIONS[-1])),
         "ansible_user": "root",
         "ansible_python_interpreter": "/usr/bin/python3",
         "rostra_intentions": [{"source": "web", "destination": "api"}],

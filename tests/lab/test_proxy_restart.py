@@ -5,7 +5,7 @@ import pytest
 from tests.lab import packaged
 from tests.lab.packaged import findings, get, main_pid, served_connection, service
 from tests.support.lab.builds import built
-from tests.support.lab.collection import Ansible, installed
+from tests.support.lab.collection import Ansible, installed, released_collection
 from tests.support.lab.packages import released_wheelhouse
 from tests.support.lab.plays import play
 from tests.support.releases import VERSIONS
@@ -22,7 +22,7 @@ def host(lab):
 
 @pytest.fixture(scope="module")
 def ansible(lab, host, wheelhouse):
-    installed(lab)
+    installed(lab, released_collection(VERSIONS[0]))
     variables = {
         "ansible_host": host.address,
         "ansible_user": "root",
@@ -34,7 +34,8 @@ def ansible(lab, host, wheelhouse):
         "rostra_drain_seconds": 1,
     }
     controller = Ansible(lab, {"rostra_servers": {"hosts": {host.name: variables}}})
-    play(controller, "site", "-e", f"rostra_wheelhouse={released_wheelhouse(lab, VERSIONS[0])}")
+    play(controller, "site", "-e", f"rostra_wheelhouse={released_wheelhouse(VERSIONS[0])}")
+    installed(lab)
     packaged.start_application(host, "8080")
     return controller
 

@@ -14,7 +14,8 @@ import pytest
 from tests.lab import hosts
 from tests.lab.page import follow
 from tests.support.lab.builds import built
-from tests.support.lab.collection import Ansible, installed, wheels_of
+from tests.support.lab.collection import Ansible, installed
+from tests.support.lab.packages import bundle_of
 from tests.support.lab.site import APPLICATION, REACH, SERVERS, SERVICES, TOKEN, under_load
 from tests.support.processes import Timed, eventually
 from tests.support.traffic import example
@@ -233,15 +234,14 @@ def test_partitioned_host_keeps_calling_through_a_rotation(ansible: Ansible) -> 
 def test_upgrade_rolls_host_by_host(ansible: Ansible) -> None:
     host = ansible.lab.hosts
     (former,) = _versions(ansible)
-    newer = ansible.lab.directory / "rostra-9.9.9.tar.gz"
-    hosts.run("tar", "-C", str(wheels_of(ansible.lab, "9.9.9")), "-chzf", str(newer), ".")
+    newer = bundle_of(ansible.lab, "9.9.9")
     with under_load(host, LOAD, "api.service.consul") as loads:
         started = time.monotonic()
         done = ansible.play("upgrade", "-e", f"rostra_wheelhouse={newer}")
         took_s = time.monotonic() - started
     assert done.returncode == 0, done.stdout + done.stderr
-    assert _versions(ansible) == {"9.9.9"} != {former}
-    assert "/opt/rostra/9.9.9/bin/python -P -m rostra.connect_proxy" in host["web-1"].said("ps", "-ewwo", "args")
+    assert _versions(ansible) == {"9.9.9-1"} != {former}
+    assert "/opt/rostra/9.9.9-1/bin/python -P -m rostra.connect_proxy" in host["web-1"].said("ps", "-ewwo", "args")
     acknowledged = {key: when for load in loads.values() for key, when in load["acknowledged"].items()}
     times = sorted(acknowledged.values())
     gap_s = max(later - earlier for earlier, later in pairwise(times))

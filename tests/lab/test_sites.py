@@ -9,7 +9,8 @@ import pytest
 
 from tests.lab import hosts
 from tests.lab.page import follow
-from tests.support.lab.collection import Ansible, installed, wheels_of
+from tests.support.lab.collection import Ansible, installed
+from tests.support.lab.packages import bundle_of
 from tests.support.processes import NotYet, eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(3600)]
@@ -113,8 +114,7 @@ def test_scale_and_recover_leave_healthy_sites_unchanged(ansible: Ansible) -> No
 
 
 def test_upgrade_ends_with_the_primary(ansible: Ansible) -> None:
-    newer = ansible.lab.directory / "rostra-9.9.9.tar.gz"
-    hosts.run("tar", "-C", str(wheels_of(ansible.lab, "9.9.9")), "-chzf", str(newer), ".")
+    newer = bundle_of(ansible.lab, "9.9.9")
     output = _play(ansible, "upgrade", "-e", f"rostra_wheelhouse={newer}")
     *secondaries, last = re.findall(r"Restart the server\] \*+\nchanged: \[(\S+)\]", output)
     assert sorted(secondaries) == ["s2", "s3"]

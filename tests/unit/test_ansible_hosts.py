@@ -1,14 +1,15 @@
 """The code that the collection's modules run on a host, in this process."""
 
-import contextlib
 import importlib
 import os
 import socket
+import subprocess
 from types import SimpleNamespace
 
 import pytest
 
 from tests.support.ansible import Ansible, plugin
+from tests.support.lab.small_bundle import write_bundle
 
 pytest.importorskip("ansible.module_utils.basic")
 intentions = plugin("module_utils.intentions")
@@ -28,23 +29,61 @@ def strict_umask():
     os.umask(previous)
 
 
-@pytest.mark.parametrize("fails", [False, True])
-def test_installation_is_readable_and_leaves_the_umask_to_later_tasks(load, tmp_path, monkeypatch, strict_umask, fails):
-    module = SimpleNamespace(get_bin_path=lambda name, required: name, run_command=lambda *_, **__: (0, "", ""))
-    wanted = {"install_dir": tmp_path, "version": "1.2.3", "is_packaged": False, "envoy": False}
-    installation = load("module_utils.installation").Installation(module, wanted)
+@pytest.fixture
+def install(load, tmp_path):
+    """Return a function that installs a small bundle with the given add-ons, as a play's module does."""
 
-    def unpack(*_arguments, **_options):
-        installation.version.mkdir()
-        if fails:
-            raise OSError("the disk is full")
+    def run_command(words, **_options):
+        done = subprocess.run(words, capture_output=True, text=True, check=False)
+        return done.returncode, done.stdout, done.stderr
 
-    monkeypatch.setattr(installation, "_unpack", unpack)
+    def get_bin_path(name, required):
+        return "true" if name == "sync" else name  # that would flush the files of all other tests too
 
-    with pytest.raises(OSError, match="disk is full") if fails else contextlib.nullcontext():
-        installation._install({"archive": "rostra.tar.gz", "wheels": [], "python": "python3"})
+    def installed(*addons, size=None):
+        module = SimpleNamespace(get_bin_path=get_bin_path, run_command=run_command)
+        wanted = {"install_dir": tmp_path, "version": "1.2.3-1", "is_packaged": False, "addons": addons}
+        installation = load("module_utils.installation").Installation(module, wanted)
+        archive = write_bundle(tmp_path / "wheels", addons=("envoy", "aws", "gce"))
+        archive.write_bytes(archive.read_bytes()[:size])
+        installation._install(archive)
+        return installation
 
-    assert installation.version.stat().st_mode & 0o777 == 0o755
+    return installed
+
+
+def test_installation_is_readable_and_leaves_the_umask_to_later_tasks(install, strict_umask):
+    root = install("aws").version
+
+    assert {path.stat().st_mode & 0o777 for path in (root, *root.rglob("*"))} == {0o755, 0o644}
+    assert os.umask(0o077) == 0o077
+
+
+def test_launcher_names_the_python_of_its_own_version(install):
+    root = install().version
+
+    assert (root / "bin/rostra").read_text() == f"#!{root}/bin/python\nmain()\n"
+    assert os.access(root / "bin/rostra", os.X_OK)
+
+
+def test_addon_is_added_without_touching_the_installed_files(install):
+    root = install("aws").version
+    python = (root / "bin/python").stat()
+    assert [path.parent.name for path in root.glob("addons/*/*")] == ["aws"]
+    assert (root / "addons/envoy").is_dir()
+
+    installation = install("aws", "envoy")
+
+    assert sorted(path.parent.name for path in root.glob("addons/*/*")) == ["aws", "envoy"]
+    assert (root / "bin/python").stat() == python
+    assert not installation.needs_file()
+
+
+def test_truncated_archive_leaves_nothing(install, tmp_path, strict_umask):
+    with pytest.raises(OSError, match="tar failed"):
+        install(size=-20)
+
+    assert [path.name for path in tmp_path.iterdir()] == ["ansible_collections"]
     assert os.umask(0o077) == 0o077
 
 

@@ -73,6 +73,7 @@ def undefined_in(checked):
 #: Values for the variables that the values by type do not suit.
 EXAMPLES = {
     "rostra_wheelhouse": "rostra-2.0.0.tar.gz",
+    "rostra_clouds": ["aws"],
     "rostra_datacenters": ["dc1"],
     "rostra_operator_host": "s2",
     "rostra_token_file": "/srv/rostra/token",
@@ -111,7 +112,7 @@ def other_shapes(value, spec, chance):
     if isinstance(value, bool):
         yield chance.choice(["yes", "YES", "On", "TRUE", "y", 1])
     if "choices" in spec:
-        yield value.upper()
+        yield [item.upper() for item in value] if isinstance(value, list) else value.upper()
     if "options" in spec:
         yield [{key.title(): one.upper() if key in ("action", "state") else one for key, one in value[0].items()}]
 
@@ -386,6 +387,8 @@ MEMBER = {
     "data_owner": "rostra",
     "lacks_address": False,
     "active_version": "1.2.3",
+    "has_version": True,
+    "active_addons": [],
     "needs_file": False,
     "needs_envoy_package": False,
     "has_raft_log": False,
@@ -481,7 +484,8 @@ def test_role_leaves_unset_each_variable_whose_empty_value_removes_something():
         ("max_feature_level", {"configured": {"settings": ["max_feature_level"]}}, "max_feature_level"),
         ("offline_key_prefixes", {"configured": {"settings": ["offline_start.key_prefixes"]}}, "offline_start.key_"),
         ("firewall", {"has_rules": True}, "the firewall rules"),
-        ("envoy", {"has_envoy": True, "needs_file": True}, "Envoy"),
+        ("envoy", {"active_addons": ["envoy"], "has_version": False}, "Envoy"),
+        ("clouds", {"active_addons": ["aws"], "has_version": False}, "the SDK of aws"),
     ],
 )
 def test_undefined_variable_of_a_host_stops_the_run_only_if_it_has_something_to_remove(name, found, lost):

@@ -2,7 +2,7 @@
 # ansible-playbook -i example.yml rostra.rostra.site
 all:
   vars:
-    rostra_wheelhouse: rostra-0.7.0-py3.11.tar.gz # from make wheelhouse
+    rostra_wheelhouse: rostra-0.8.0-1-x86_64.tar.gz # from make wheelhouse
     rostra_consul_api: "1.22" # answer as current Consul does
     rostra_intentions:
       - {source: web, destination: api}

@@ -16,7 +16,7 @@ _BUILD_S = 600
 
 
 def built(target: str, *variables: str) -> Path:
-    """Return the last file that `make` builds, in a directory with the others. A wheelhouse also has `wheels/`."""
+    """Return the last file that `make` builds, in a directory with the others."""
     directory = _builds() / "-".join((target, *variables)).replace(" ", "_")
     last = directory / "last"
     with locked(REPO / "build/packages"):  # all targets write to build/
@@ -27,8 +27,6 @@ def built(target: str, *variables: str) -> Path:
             files = [REPO / word for word in done.out.split() if (REPO / word).is_file()]
             for file in files:
                 shutil.copy(file, directory)
-            if target == "wheelhouse":
-                shutil.copytree(REPO / "build/wheels", directory / "wheels", dirs_exist_ok=True)
             last.symlink_to(files[-1].name)
     return last.resolve()
 

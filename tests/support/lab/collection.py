@@ -1,19 +1,17 @@
-"""Installs the Ansible collection and its wheels for the lab, and runs its playbooks."""
+"""Installs the Ansible collection for the lab, and runs its playbooks."""
 
 import json
 import os
 import signal
 import subprocess
 import sys
-import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from rostra.wire.feature_level import LEVEL
 from tests.lab import hosts
 from tests.support.ansible import PROGRAMS
-from tests.support.lab.builds import built
+from tests.support.lab.builds import locked
 from tests.support.processes import REPO
 from tests.support.releases import COMMITS, VERSIONS
 from tests.support.waiting import PATIENCE
@@ -108,36 +106,21 @@ class Ansible:
         return found
 
 
-def wheels_of(lab: hosts.Lab, version: str, *, starts: bool = True, level: int = LEVEL) -> Path:
-    """A directory with the wheels of this checkout, whose own wheel claims another version."""
-    wheels = lab.directory / version
-    wheels.mkdir()
-    for wheel in built("wheelhouse").with_name("wheels").glob("*.whl"):
-        if not wheel.name.startswith("rostra-"):
-            (wheels / wheel.name).symlink_to(wheel)
-            continue
-        former = wheel.name.split("-")[1]
-        with zipfile.ZipFile(wheel) as old, zipfile.ZipFile(wheels / wheel.name.replace(former, version), "w") as new:
-            for name in old.namelist():
-                content = old.read(name)
-                if name == "rostra/__init__.py" or name.endswith(".dist-info/METADATA"):
-                    content = content.replace(former.encode(), version.encode())
-                if name.endswith(".dist-info/RECORD"):
-                    content = content.replace(f"rostra-{former}".encode(), f"rostra-{version}".encode())
-                if name == "rostra/server/run.py" and not starts:
-                    content += b"\nraise SystemExit('I am broken')\n"
-                if name == "rostra/wire/feature_level.py":
-                    content = content.replace(b"\nLEVEL = %d" % LEVEL, b"\nLEVEL = %d" % level)
-                new.writestr(name.replace(former, version), content)
-    return wheels
+def released_source(version: str) -> Path:
+    """Return the files of a release's commit. It needs the git history."""
+    source = TREES / "releases" / version
+    with locked(source):
+        if not source.exists():
+            partial = source.with_name(f"{version}.partial")
+            partial.mkdir(exist_ok=True)
+            export = 'git -C "$0" archive "$1" | tar -C "$2" -x'
+            hosts.run("bash", "-o", "pipefail", "-c", export, str(REPO), COMMITS[version], str(partial))
+            partial.rename(source)
+    return source
 
 
-def released_collection(lab: hosts.Lab, version: str = VERSIONS[-1]) -> Path:
-    """Return the source of a release's collection. It needs the git history."""
-    archive = lab.directory / "released.tar"
-    hosts.run("git", "-C", str(REPO), "archive", f"--output={archive}", COMMITS[version], "deploy")
-    hosts.run("tar", "-C", str(lab.directory), "-xf", str(archive))
-    return lab.directory / "deploy/ansible"
+def released_collection(version: str = VERSIONS[-1]) -> Path:
+    return released_source(version) / "deploy/ansible"
 
 
 def installed(lab: hosts.Lab, source: Path = REPO / "deploy/ansible") -> None:

@@ -12,10 +12,6 @@ description:
 author:
   - The authors of Rostra (@rostra)
 options:
-  python:
-    description: The only Python to try. If it is empty, the module searches the path.
-    type: str
-    required: true
   installation:
     description: The model's C(installation).
     type: dict
@@ -33,25 +29,19 @@ options:
     type: list
     elements: raw
     default: []
-  server:
-    description: Whether the host is a server.
-    type: bool
-    required: true
 """
 
 EXAMPLES = r"""
 - name: Inspect the host
   rostra.rostra.rostra_host_info:
-    python: ""
     installation: "{{ rostra_model.installation }}"
     envoy_package: ""
     address: 10.0.0.11
-    server: false
 """
 
 RETURN = r"""
 host:
-  description: The platform, its Python interpreters, and the state of an earlier installation.
+  description: The platform, and the state of an earlier installation.
   returned: always
   type: dict
 """
@@ -65,7 +55,6 @@ import platform
 import re
 import shutil
 import socket
-import stat
 from pathlib import Path
 from typing import Any
 
@@ -79,28 +68,11 @@ from ansible_collections.rostra.rostra.plugins.module_utils.agent_config import 
 from ansible_collections.rostra.rostra.plugins.module_utils.host_files import HostFiles, link_target
 from ansible_collections.rostra.rostra.plugins.module_utils.installation import Installation
 
-PYTHONS = ("/usr/bin/python3", "python3.14", "python3.13", "python3.12", "python3.11", "python3")
 UNITS = Path("/etc/systemd/system")
 #: The units' sandbox hides these directories.
 HIDDEN = ("/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/")  # noqa: S108
 #: The state of a listening socket in /proc/net/tcp.
 LISTENING = "0A"
-PROBE = """
-import hashlib, importlib.util, json, os, sys
-try:
-    has_blake2 = bool(hashlib.blake2b(digest_size=16))
-except Exception:
-    has_blake2 = False
-print(json.dumps({
-    "path": os.path.realpath(sys.executable),
-    "library": os.path.realpath(os.__file__),
-    "version": "%d.%d" % sys.version_info[:2],
-    "release": sys.version_info.releaselevel,
-    "has_blake2": has_blake2,
-    "has_venv": bool(importlib.util.find_spec("ensurepip")),
-    "missing": [name for name in sys.argv[1:] if not importlib.util.find_spec("_" + name)],
-}))
-"""
 CERTIFICATE = """
 import sys, time
 from cryptography import x509
@@ -126,48 +98,6 @@ def nearest_existing(path: Path) -> Path:
     return next(place for place in (path, *path.parents) if place.exists())
 
 
-def is_private(path: Path) -> bool:
-    """Return whether the modes of `path` and its parents keep other users from reading it."""
-    return not path.stat().st_mode & stat.S_IROTH or any(not up.stat().st_mode & stat.S_IXOTH for up in path.parents)
-
-
-def problem_of(python: dict[str, Any]) -> str:
-    """Return why the units cannot run on this interpreter, or ""."""
-    files = (python["path"], python["library"])
-    if numbers(python["version"]) < [3, 11]:
-        return "is too old"
-    if python["release"] != "final":
-        return "is a prerelease (install a final release under /opt, such as from uv or conda)"
-    if any(file.startswith(HIDDEN) for file in files):
-        return "is in a home or temporary directory, which the units cannot read (install it under /opt)"
-    if any(is_private(Path(file)) for file in files if os.path.exists(file)):
-        return "cannot be read by other users (run chmod -R a+rX on its installation)"
-    if not python["has_blake2"]:
-        return "refuses the hash function BLAKE2, as in FIPS mode (Rostra needs a host without FIPS mode)"
-    if python["missing"]:
-        return f"was built without {' and '.join(python['missing'])}"
-    return ""
-
-
-def inspect_python(module: AnsibleModule, program: str) -> dict[str, Any]:
-    needed = ["ssl", "ctypes", "sqlite3"] if module.params["server"] else ["ssl", "ctypes"]
-    output = module.run_command(["timeout", "60", program, "-IBc", PROBE, *needed])[1]
-    try:
-        python = json.loads(output)
-    except ValueError:
-        return {"path": program, "version": "", "problem": "cannot be run as Python 3"}
-    return {**python, "problem": problem_of(python)}
-
-
-def pythons(module: AnsibleModule) -> list[dict[str, Any]]:
-    """Return the host's interpreters, the preferred one first."""
-    if module.params["python"]:
-        return [inspect_python(module, module.params["python"])]
-    directories = ("/usr/bin", "/usr/local/bin", *os.get_exec_path())
-    found = [shutil.which(name, path=directory) for name in PYTHONS for directory in directories]
-    return [inspect_python(module, path) for path in dict.fromkeys(os.path.realpath(one) for one in found if one)]
-
-
 def systemd_version(module: AnsibleModule) -> int:
     """Return the version of systemd, or 0 if it is not running."""
     if not os.path.isdir("/run/systemd/system"):
@@ -181,14 +111,14 @@ def runs_firewalld(module: AnsibleModule) -> bool:
     return module.run_command(["systemctl", "is-active", "firewalld.service"])[0] == 0
 
 
-def system(module: AnsibleModule, needs_python: bool) -> dict[str, Any]:
+def system(module: AnsibleModule) -> dict[str, Any]:
     library, version = platform.libc_ver()
     return {
         "machine": platform.machine(),
         "kernel": numbers(platform.release())[:2],
         "glibc": numbers(version)[:2] if library == "glibc" else [],
         "systemd": systemd_version(module),
-        "pythons": pythons(module) if needs_python else [],
+        "is_fips": read("/proc/sys/crypto/fips_enabled").strip() == "1",
         "nft": module.get_bin_path("nft") or "",
         "missing_programs": [name for name in ("tar", "gzip", "/bin/kill") if not shutil.which(name)],
         "has_dpkg": bool(shutil.which("dpkg") and read("/etc/debian_version")),
@@ -302,6 +232,7 @@ def state(module: AnsibleModule) -> dict[str, Any]:
     needs = {
         "needs_file": installation.needs_file(),
         "needs_envoy_package": needs_envoy_package(module),
+        "needs_cloud_packages": installation.needs_cloud_packages(),
         "needs_activation": not os.path.lexists(installation.directory / "current"),
     }
     directories = (installation.directory, config_dir, data_dir)
@@ -325,7 +256,9 @@ def state(module: AnsibleModule) -> dict[str, Any]:
         "is_noexec": bool(os.statvfs(nearest_existing(installation.version)).f_flag & os.ST_NOEXEC),
         "is_new": not (data_dir / "node-id").exists(),
         "has_foreign_consul_command": installation.has_foreign_consul_command(),
-        "has_envoy": (installation.directory / "current/complete-envoy").exists(),
+        "active_addons": installation.active_addons(),
+        "has_version": installation.has_version(),
+        "bundle": installation.bundle(),
         "has_package": os.path.exists("/usr/lib/systemd/system/rostra.service"),
         "has_own_unit": (UNITS / "rostra.service").exists(),
         "has_rules": (UNITS / "rostra-firewall.service").exists(),
@@ -335,13 +268,11 @@ def state(module: AnsibleModule) -> dict[str, Any]:
 
 
 def main() -> None:
-    types = {"python": "str", "installation": "dict", "envoy_package": "str", "address": "str", "server": "bool"}
+    types = {"installation": "dict", "envoy_package": "str", "address": "str"}
     options = {name: {"type": kind, "required": True} for name, kind in types.items()}
     options["listeners"] = {"type": "list", "elements": "raw", "default": []}
     module = AnsibleModule(argument_spec=options, supports_check_mode=True)
-    found = state(module)
-    needs_python = found["needs_file"] or module.params["installation"]["is_packaged"]
-    module.exit_json(changed=False, host={**system(module, needs_python), **found})
+    module.exit_json(changed=False, host={**system(module), **state(module)})
 
 
 if __name__ == "__main__":

@@ -16,23 +16,20 @@ options:
     description: The model's C(installation).
     type: dict
     required: true
-  source:
-    description: The preflight's C(choice), if the host needs an archive.
-    type: dict
+  archive:
+    description: The name of the archive that the role has copied, if the host needs one.
+    type: str
+    default: ""
 """
 
 EXAMPLES = r"""
 - name: Install Rostra
   rostra.rostra.rostra_install:
     installation: "{{ rostra_model.installation }}"
-    source: "{{ rostra_preflight.choice }}"
+    archive: rostra-0.8.0-1-x86_64.tar.gz
 """
 
 RETURN = r""""""
-
-import tarfile
-import zipfile
-import zlib
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.rostra.rostra.plugins.module_utils.host_files import HostFiles
@@ -40,13 +37,11 @@ from ansible_collections.rostra.rostra.plugins.module_utils.installation import 
 
 
 def main() -> None:
-    options = {"installation": {"type": "dict", "required": True}, "source": {"type": "dict"}}
+    options = {"installation": {"type": "dict", "required": True}, "archive": {"type": "str", "default": ""}}
     module = AnsibleModule(argument_spec=options, supports_check_mode=True)
     files = HostFiles(module, dry_run=module.check_mode)
     try:
-        Installation(module, module.params["installation"]).ensure(files, module.params["source"])
-    except (ValueError, EOFError, tarfile.TarError, zipfile.BadZipFile, zlib.error) as error:
-        module.fail_json(msg=f"rostra_wheelhouse cannot be unpacked ({error}): build it again")
+        Installation(module, module.params["installation"]).ensure(files, module.params["archive"])
     except OSError as error:
         module.fail_json(msg=f"Rostra was not installed: {error}")
     module.exit_json(changed=bool(files.diffs), diff=files.diffs)

@@ -16,7 +16,7 @@ def losses(model: Json, host: Json) -> Iterator[str]:
     removed = removed_ids(model, host)
     built_in = {"mesh_gateway": "mesh-gateway", "https_port": "rostra-agent"}
     lost_settings = set(previous.get("settings", ())) - set(setting_names(overrides))
-    is_new_version = host["needs_file"] and not model["is_packaged"] and not model["envoy_package"]
+    lost_addons = set() if host["has_version"] else set(host["active_addons"])
     lost = {
         "services": removed["services"] - set(built_in.values()) if "services" not in overrides else (),
         "checks": removed["checks"] if "checks" not in overrides else (),
@@ -25,7 +25,8 @@ def losses(model: Json, host: Json) -> Iterator[str]:
         "offline_key_prefixes": lost_settings & {"offline_start.key_prefixes"},
         "max_feature_level": lost_settings & {"max_feature_level"},
         "firewall": ["the firewall rules"] if host.get("has_rules") else (),
-        "envoy": ["Envoy"] if host.get("has_envoy") and is_new_version else (),
+        "envoy": ["Envoy"] if "envoy" in lost_addons and not model["envoy_package"] else (),
+        "clouds": [f"the SDK of {cloud}" for cloud in lost_addons - {"envoy"}],
     }
     for name in (name for name in model["undefined"] if lost[name]):
         yield undefined_error(PREFIX + name, f"remove {', '.join(sorted(lost[name]))} from the host")

@@ -231,13 +231,25 @@ class Node:
         return "/usr/lib/rostra/bin/python" if self.is_packaged else f"{self.install_dir}/current/bin/python"
 
     @cached_property
+    def addons(self) -> list[str]:
+        """The add-ons that come with this version. Envoy's Debian package has a version of its own."""
+        return [*(["envoy"] if self.envoy and not self.is_packaged else []), *dict.fromkeys(self.clouds)]
+
+    @cached_property
+    def cloud_packages(self) -> list[str]:
+        """The Debian packages of the cloud SDKs, which `make deb` puts beside the main one."""
+        directory, name = os.path.split(self.package)
+        suffix = name.removeprefix("rostra")
+        return [os.path.join(directory, f"rostra-{cloud}{suffix}") for cloud in self.addons if self.is_packaged]
+
+    @cached_property
     def installation(self) -> Json:
         """The description of the installation for the modules."""
         names = ("is_packaged", "consul_command", "user", "group", "install_dir", "config_dir", "data_dir", "program")
         return {
             **{name: getattr(self, name) for name in names},
             "version": self.version or "none",
-            "envoy": self.envoy and not self.is_packaged,
+            "addons": self.addons,
             "python": self.own_python,
             "needrestart": _NEEDRESTART,  # the package has the same file
         }
@@ -398,7 +410,8 @@ def is_ip_address(text: str) -> bool:
 
 
 def _version_in(file_name: str) -> str:
-    found = re.search(r"[0-9]+[.][0-9]+[.][0-9]+(?:[.]?[a-z]+[0-9]+)?", file_name)
+    """Return the version, with its revision if the name has one."""
+    found = re.search(r"[0-9]+[.][0-9]+[.][0-9]+(?:[.]?[a-z]+[0-9]+)?(?:-[0-9]+(?=-))?", file_name)
     return found[0] if found else ""
 
 

@@ -29,6 +29,7 @@ DEFAULTS = {**yaml_load((COLLECTION / "roles/rostra/defaults/main.yml").read_tex
 #: an undefined one from an empty one. If there is nothing to remove, both have the same effect.
 EMPTY = {
     **{PREFIX + name: [] for name in ("intentions", "config_entries", "services", "checks", "offline_key_prefixes")},
+    PREFIX + "clouds": [],
     **{PREFIX + name: {} for name in ("policies", "kv", "exports", "config")},
     **{PREFIX + name: False for name in ("mesh_gateway", "firewall", "envoy")},
     **{PREFIX + name: 0 for name in ("https_port", "max_feature_level")},
@@ -45,6 +46,7 @@ OF_OTHER_ROLES = {
 OF_PLAYBOOKS = ("rostra_agents_at_once", "rostra_destroy")
 #: Lists whose items cannot contain a comma, so that `-e rostra_lost=s2,s3` has two.
 _COMMA_SEPARATED = (
+    "rostra_clouds",
     "rostra_lost",
     "rostra_datacenters",
     "rostra_outbound_only_datacenters",

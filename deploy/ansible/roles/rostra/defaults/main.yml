@@ -2,18 +2,18 @@
 # A variable that is undefined or null removes nothing. If it has something to remove, the play stops: write [], {}, false or 0 for that.
 
 # Set one of these: the archive from `make wheelhouse`, or the Debian package from `make deb`. Hosts need no internet access.
-# With a pattern, such as build/rostra-0.7.0-py*.tar.gz, each host gets the archive for its Python and architecture.
+# With a pattern, such as build/rostra-0.8.0-1-*.tar.gz, each host gets the archive for its architecture.
 rostra_wheelhouse: ""
 rostra_package: ""
 rostra_version: >-
   {{ rostra_package | basename if rostra_package
-  else rostra_wheelhouse | basename | regex_search('[0-9]+[.][0-9]+[.][0-9]+(?:[.]?[a-z]+[0-9]+)?') }}
-# The host's Python for a new installation from the archive. Empty: /usr/bin/python3, or else the newest on the path, that an archive fits.
-rostra_python: ""
+  else rostra_wheelhouse | basename | regex_search('[0-9]+[.][0-9]+[.][0-9]+(?:[.]?[a-z]+[0-9]+)?(?:-[0-9]+(?=-))?') }}
 # Hosts with HTTP services, with their callers, or with gateways need Envoy. Set one of these: whether to install it from the
 # archive of `make wheelhouse ENVOY=1`, or the Debian package from `make envoy-deb`.
 rostra_envoy: null
 rostra_envoy_package: ""
+# The clouds whose SDK this host needs for auto-join: aws, azure, gce. Build the archive or the packages with CLOUDS="aws ...".
+rostra_clouds: null
 
 rostra_datacenter: dc1
 # For several linked sites in one inventory: all their names. Each host's rostra_datacenter must be one of them.

@@ -7,13 +7,15 @@ argument_specs:
     options: &options
       rostra_wheelhouse:
         type: str
-        description: The archive that C(make wheelhouse) builds, on the controller, or a pattern that matches one for each kind of host.
-      rostra_python:
-        type: str
-        description: The host's Python for a new installation from the archive. By default the role searches the path.
+        description: The archive that C(make wheelhouse) builds, on the controller, or a pattern that matches one for each architecture.
       rostra_envoy:
         type: bool
         description: Whether to install Envoy from the archive, which C(make wheelhouse ENVOY=1) must have built.
+      rostra_clouds:
+        type: list
+        elements: str
+        choices: [aws, azure, gce]
+        description: The clouds whose SDK the host gets, from the archive or from the packages beside C(rostra_package).
       rostra_package:
         type: str
         description: The Debian package that C(make deb) builds, on the controller; instead of the archive.
@@ -22,7 +24,7 @@ argument_specs:
         description: The Debian package that C(make envoy-deb) builds, on the controller.
       rostra_version:
         type: str
-        description: Name of this version in C(rostra_install_dir). By default it is taken from the archive's or package's file name.
+        description: Name of this version in C(rostra_install_dir). By default it is the package's file name, or the version and revision in the archive's.
       rostra_datacenter:
         type: str
         description: Name of the datacenter.

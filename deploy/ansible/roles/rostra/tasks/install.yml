@@ -12,7 +12,7 @@
 - name: Install this version
   rostra.rostra.rostra_install:
     installation: "{{ rostra_model.installation }}"
-    source: "{{ rostra_preflight.choice or omit }}"
+    archive: "{{ rostra_preflight.choice.archive | default('') | basename }}"
 
 - name: Install the Debian packages
   ansible.builtin.include_tasks: packages.yml
