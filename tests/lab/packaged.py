@@ -3,6 +3,8 @@
 import http.client
 import json
 import socket
+import sys
+from pathlib import Path
 from typing import Any
 
 from tests.lab import hosts
@@ -10,7 +12,7 @@ from tests.lab.checkout import write_files
 from tests.support.isolation import in_namespace
 from tests.support.lab.builds import built
 from tests.support.lab.packages import UNITS, install
-from tests.support.processes import eventually
+from tests.support.processes import REPO, eventually
 
 #: Responds to every request with /srv/response, if that exists. Its arguments: a port or a path, and optionally a
 #: certificate, its key, and the CA of its clients.
@@ -47,6 +49,13 @@ def add_host(lab: hosts.Lab, name: str) -> hosts.Host:
         install(host, built(target))
     start_application(host, "8080")
     return host
+
+
+def packages_of(archive: Path, suffix: str = "deb") -> list[Path]:
+    """Build the packages of a bundle's archive beside it. `rostra` is the last."""
+    builder = REPO / f"deploy/packages/{suffix}.py"
+    printed = hosts.run(sys.executable, str(builder), str(archive.parent), f"--archive={archive}")
+    return [Path(line) for line in printed.splitlines()]
 
 
 def start_application(host: hosts.Host, *arguments: str) -> None:
@@ -107,3 +116,8 @@ def replace_libc(host: hosts.Host) -> None:
 
 def main_pid(host: hosts.Host, unit: str) -> str:
     return host.said("systemctl", "show", "--value", "--property=MainPID", unit).strip()
+
+
+def serving_processes(host: hosts.Host) -> set[str]:
+    """Return the IDs of the built-in proxies and the Envoys."""
+    return set(host.call("pgrep", "-f", r"rostra\.connect_proxy|envoy .*--concurrency").stdout.split())

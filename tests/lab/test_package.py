@@ -2,17 +2,17 @@
 
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from rostra.wire.feature_level import LEVEL
 from tests.lab import hosts
+from tests.lab.packaged import packages_of
 from tests.support.lab.builds import built
-from tests.support.lab.collection import Ansible, installed, wheels_of
-from tests.support.lab.packages import UNITS, install
-from tests.support.processes import REPO, eventually
+from tests.support.lab.collection import Ansible, installed
+from tests.support.lab.packages import UNITS, bundle_of, install
+from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -27,10 +27,7 @@ def package(lab: hosts.Lab) -> Path:
 
 def another(lab: hosts.Lab, version: str, *, starts: bool = True, level: int = LEVEL) -> Path:
     """A package of the same tree that says it is another version; its servers start or not."""
-    wheels = wheels_of(lab, version, starts=starts, level=level)
-    return Path(
-        hosts.run(sys.executable, str(REPO / "deploy/packages/deb.py"), str(wheels), str(lab.directory)).strip()
-    )
+    return packages_of(bundle_of(lab, version, starts=starts, level=level))[-1]
 
 
 @pytest.fixture(scope="module")
@@ -119,7 +116,7 @@ def test_role_installs_the_package_and_rolls_back_if_a_newer_one_does_not_start(
     ansible = Ansible(lab, {"all": {"children": {"rostra_servers": servers}}})
 
     def version() -> str:
-        return host.said("dpkg-query", "--show", "--showformat=${Version}", "rostra").partition("+")[0]
+        return host.said("dpkg-query", "--show", "--showformat=${Version}", "rostra").partition("-")[0]
 
     def play(name: str, *words: str) -> subprocess.CompletedProcess[str]:
         done = ansible.play(name, *words)
@@ -143,7 +140,7 @@ def test_role_installs_the_package_and_rolls_back_if_a_newer_one_does_not_start(
     broken = another(lab, "9.9.11", starts=False)
     failed = ansible.play("upgrade", "-e", f"rostra_package={broken}")
     assert failed.returncode != 0
-    assert "p1 was rolled back to rostra_9.9.10+py" in failed.stdout, failed.stdout
+    assert "p1 was rolled back to rostra_9.9.10-" in failed.stdout, failed.stdout
     assert version() == "9.9.10"
     assert is_running(host) is True
     assert first != "9.9.10"
