@@ -132,8 +132,9 @@ class Installation:
         self._run("tar", "--no-same-owner", "--no-same-permissions", *unwanted, "-C", str(root), "-xzf", str(archive))
         (root / "addons").rename(unpacked / "addons")
         if not self.has_version():
-            # Python searches only the directories that exist at its start, and running proxies must find a new Envoy.
-            (root / "addons/envoy").mkdir(parents=True)
+            # A running process finds a later add-on only if its directory existed at the start.
+            for addon in ADDONS:
+                (root / "addons" / addon).mkdir(parents=True)
             # With this first line, the process is named `rostra`, and no shell changes its environment.
             launcher = root / "bin/rostra"
             launcher.write_text(f"#!{self.version}/bin/python\n" + launcher.read_text().partition("\n")[2])
