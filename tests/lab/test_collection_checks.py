@@ -12,8 +12,8 @@ pytestmark = [pytest.mark.lab, pytest.mark.long]
 
 
 def test_collection_passes_lint_and_sanity_tests() -> None:
-    """The lab's Python selects ansible-core 2.19. The sanity tests of 2.22 install a package from GitHub."""
-    command = ["sh", "deploy/ansible/tests/check.sh"]
+    """The sanity test `pylint` installs a package from GitHub, and the lab uses only package registries."""
+    command = ["sh", "deploy/ansible/tests/check.sh", "--skip-test=pylint"]
     environment = os.environ | {"PYTHON": sys.executable}
 
     assert subprocess.call(command, cwd=REPO, env=environment, stdin=subprocess.DEVNULL) == 0

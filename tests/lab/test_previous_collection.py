@@ -9,7 +9,7 @@ from tests.support.lab.packages import released_wheelhouse
 from tests.support.lab.plays import play
 from tests.support.lab.site import APPLICATION, REACH, SERVICES
 from tests.support.processes import eventually
-from tests.support.releases import VERSIONS
+from tests.support.releases import LEVELS, VERSIONS
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -53,3 +53,20 @@ def test_takeover_changes_only_the_units_and_closes_no_connection(lab):
     assert "rostra.json" not in output
     assert all(file.endswith(".service") for file in re.findall(r"(?m)^\+\+\+ after:? ?(\S*)", output)), output
     assert set(ansible.changed(play(ansible, "site")).values()) == {(0, 0)}
+
+
+def test_host_that_never_had_the_release_goes_back_with_that_releases_collection(lab, wheelhouse):
+    installed(lab)
+    release = VERSIONS[-1]
+    host = lab.add("s1")
+    variables = {"ansible_host": host.address, "ansible_user": "root", "rostra_wheelhouse": str(wheelhouse)}
+    variables["rostra_max_feature_level"] = LEVELS[release]
+    ansible = Ansible(lab, {"rostra_servers": {"hosts": {"s1": variables}}})
+    play(ansible, "site")
+    variables["rostra_wheelhouse"] = str(released_wheelhouse(release))
+    assert f"with the collection of {release}" in ansible.play("upgrade").stdout
+
+    installed(lab, released_collection())
+    play(ansible, "upgrade")
+
+    assert host.said("rostra", "version").startswith(f"Rostra v{release}\n")

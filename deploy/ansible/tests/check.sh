@@ -1,5 +1,6 @@
 #!/bin/sh
 # Check the collection with ansible-lint and ansible-test sanity. Both tools want the collection at the place where it would be installed.
+# Arguments go to ansible-test sanity.
 set -eu
 tools=$PWD/build/ansible-tools
 [ -x "$tools/bin/ansible-lint" ] || {
@@ -21,4 +22,4 @@ for words in (["ensurepip"], ["pip", "install", *(word for word in sys.argv if "
     subprocess.run([sys.executable, "-m", *words], check=True)
 PYTHON
 ln -sf get_pip_24_2.py "$tools/.ansible/test/cache/get_pip_25_2.py" # each pinned ansible-core names another version
-HOME=$tools ansible-test sanity --python "$(python -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
+HOME=$tools ansible-test sanity "$@" --python "$(python -c 'import sys; print("%d.%d" % sys.version_info[:2])')"
