@@ -1,4 +1,4 @@
-"""The role adds Envoy and a cloud's SDK to a running host, from the archive or from packages, and upgrades keep them."""
+"""The role adds Envoy and a cloud's SDK to a running host, from the archive or from packages."""
 
 import pytest
 

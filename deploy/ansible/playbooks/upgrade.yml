@@ -30,8 +30,8 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Require supported nodes and linked sites
-      ansible.builtin.include_role:
+    - name: Require supported nodes and linked sites # the condition of an include could not read the role's variables
+      ansible.builtin.import_role:
         name: rostra.rostra.rostra
         tasks_from: oldest_level.yml
       when: inventory_hostname == rostra_site_runner
