@@ -10,6 +10,7 @@ import pytest
 from rostra import __version__
 from rostra.wire.feature_level import LEVEL
 from tests.lab import hosts, packaged
+from tests.lab.checkout import write_files
 from tests.lab.packaged import get, served_connection, service
 from tests.support.lab.builds import built
 from tests.support.lab.collection import Ansible, installed, released_collection
@@ -25,6 +26,11 @@ HELD = LEVELS[PREVIOUS_LEVEL_VERSION]
 #: The local port of the service that is reached through each kind of proxy.
 PORTS = {"builtin": 9191, "envoy": 9192}
 NEW_REVISION = 99
+#: Comes first on the path, and makes the members look like a release that is no longer supported.
+OLD_MEMBERS = f"""#!/bin/sh
+[ "$1" = members ] || exec /usr/local/bin/rostra "$@"
+/usr/local/bin/rostra "$@" | sed 's/"{PREVIOUS_LEVEL_VERSION}"/"0.6.0"/'
+"""
 
 
 @pytest.fixture(scope="module")
@@ -81,6 +87,12 @@ def test_held_upgrade_is_rolled_back_and_then_finished_without_losing_a_connecti
     def running() -> tuple[str, int]:
         found = json.loads(server.said("rostra", "operator", "feature", "list", "-format=json", TOKEN))
         return found["Servers"][0]["Version"], found["Level"]
+
+    write_files(server.directory / "root", {"usr/local/sbin/rostra": OLD_MEMBERS})
+    refused = ansible.play("upgrade", "-e", f"rostra_wheelhouse={new}")
+    server.said("rm", "/usr/local/sbin/rostra")
+    assert "The node c1 runs 0.6.0." in refused.stdout, refused.stdout + refused.stderr
+    assert running() == (PREVIOUS_LEVEL_VERSION, HELD)
 
     upgrade(new, HELD)
     assert running() == (__version__, HELD)
