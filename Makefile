@@ -130,7 +130,7 @@ xds-protos: $(VENV)/.installed-lint
 check-workflows: prerequisites  ## Check the GitHub Actions workflows; needs actionlint
 	actionlint .github/workflows/*.yml
 
-advisories: compiled  ## List known vulnerabilities of the pinned packages; OSV=a local copy of osv.dev's all.zip for PyPI
+advisories: compiled  ## List known vulnerabilities of the pinned and bundled packages; OSV=osv.dev's all.zip for PyPI, GIT or Bitnami
 	@$(VENV)/bin/python deploy/advisories.py $(or $(OSV),all.zip)
 
 ## Packages, written to build/
@@ -168,7 +168,7 @@ locks: bundle-tools  ## Lock the newest build of Python and its libraries, and t
 revision: locks  ## Renew the locks, and build the archives of the new revision; add deb or rpm for the packages
 	@$(BUILDER)/wheelhouse.py build $(ARCH_FLAGS) $(ADDON_FLAGS)
 
-release: build-venv  ## Build all of these, the wheel, the sdist and checksums from the last commit
+release: build-venv  ## Build the archives, packages, SBOMs, wheel and sdist of the last commit, for both architectures
 	@sh deploy/packages/release.sh "$(abspath $(BUILD_VENV))"
 
 # The prerequisites of all goals are checked together, before anything is installed.
