@@ -165,8 +165,10 @@ sbom: bundle-tools  ## Build a CycloneDX list of all that a bundle contains; ARC
 locks: bundle-tools  ## Lock the newest build of Python and its libraries, and the wheels of constraints.txt
 	@$(BUILDER)/locks.py
 
-revision: locks  ## Renew the locks, and build the archives of the new revision; add deb or rpm for the packages
-	@$(BUILDER)/wheelhouse.py build $(ARCH_FLAGS) $(ADDON_FLAGS)
+revision: wheelhouse  ## Renew the locks, and build the archives of the new revision; add deb or rpm for the packages
+
+# All goals of one command use the new locks, in whatever order they are named.
+wheelhouse deb envoy-deb rpm envoy-rpm sbom: $(if $(filter locks revision,$(MAKECMDGOALS)),locks)
 
 release: build-venv  ## Build the archives, packages, SBOMs, wheel and sdist of the last commit, for both architectures
 	@sh deploy/packages/release.sh "$(abspath $(BUILD_VENV))"

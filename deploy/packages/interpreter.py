@@ -18,8 +18,9 @@ SUBDIRS = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
 GLIBC = "2.28"
 #: The packages with files in the bundle. The other dependencies of `python` serve only modules that are dropped.
 PACKAGES = "python openssl libsqlite libffi libzlib libexpat bzip2 liblzma zstd libmpdec libuuid".split()  # noqa: SIM905
-#: OpenSSL reads PREFIX/ssl/openssl.cnf, which can load code. So only root may be able to create this directory.
-PREFIX = "/nonexistent/rostra"
+#: OpenSSL reads PREFIX/ssl/openssl.cnf, which can load code. Nobody can create a directory in /proc, whereas
+#: /nonexistent is the home directory of system users, which a login can create for one of them.
+PREFIX = "/proc/nonexistent"
 _CHANNEL = os.environ.get("ROSTRA_CONDA_CHANNEL") or "conda-forge"
 _REMEDY = "If this machine cannot reach conda-forge, set ROSTRA_CONDA_CHANNEL to the URL of a mirror"
 _DROPPED = shutil.ignore_patterns(

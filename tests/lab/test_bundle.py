@@ -160,10 +160,10 @@ def test_no_code_is_loaded_from_the_environment_or_the_working_directory(bundle:
         assert hosts.run("env", f"--chdir={tmp_path}", *variables, *program, "version").startswith("Rostra v")
 
 
-def test_only_root_can_create_the_files_that_openssl_reads(bundle: Path) -> None:
+def test_nobody_can_create_the_files_that_openssl_reads(bundle: Path) -> None:
     show = "import ssl; print(ssl.get_default_verify_paths().openssl_capath)"
 
-    assert hosts.run(str(bundle / "bin/python"), "-c", show) == "/nonexistent/rostra/ssl/certs\n"
+    assert hosts.run(str(bundle / "bin/python"), "-c", show) == "/proc/nonexistent/ssl/certs\n"
     assert [file.name for file in bundle.glob("lib/*.so.*") if b"_placehold" in file.read_bytes()] == []
 
 
