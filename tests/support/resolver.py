@@ -7,6 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from rostra.runtime.network import names
+from tests.support.processes import eventually
 
 
 @contextmanager
@@ -32,8 +33,16 @@ def fake_resolver(records=()):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(socket, "getaddrinfo", getaddrinfo)
-        patch.setattr(names, "resolver", names.Resolver())
+        resolver = names.Resolver()
+        patch.setattr(names, "resolver", resolver)
         try:
             yield asked
         finally:
             ended.set()
+            # A lookup that is still queued would otherwise ask libc, or the replacement of the next test.
+            eventually("the lookups end", lambda: _is_idle(resolver), within_s=60)
+
+
+def _is_idle(resolver):
+    with resolver._lock:
+        return not resolver._busy

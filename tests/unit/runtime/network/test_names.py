@@ -44,6 +44,14 @@ def test_local_and_known_names_resolve_when_all_threads_are_busy(monkeypatch, as
     assert sum(host.endswith(".silent") for host in asked) <= 8
 
 
+def test_lookups_of_one_test_do_not_reach_the_resolver_of_the_next(monkeypatch, asked):
+    monkeypatch.setattr(names, "threads_allowed", lambda _: 8)
+    with fake_resolver() as earlier:
+        start_silent_lookups(100)
+    assert len(earlier) == 100
+    assert asked == []
+
+
 def test_names_that_were_slow_leave_threads_for_new_names(monkeypatch):
     monkeypatch.setattr(names, "threads_allowed", lambda _: 8)
     with monkeypatch.context() as patch:
