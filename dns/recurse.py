@@ -30,6 +30,7 @@ from rostra.dns.message import (
     parse_query,
     read_answers,
 )
+from rostra.runtime.concurrency.tasks import shield
 from rostra.runtime.network import event_loop, names
 from rostra.runtime.observability import log as logging
 from rostra.wire.values.address import host_port, parse_recursor
@@ -93,7 +94,7 @@ class Recursor:
         question = encode_forwarded(query)
         answer = None
         if (first := self._under_way.get((question, tcp))) is not None:
-            return await asyncio.shield(first)
+            return await shield(first)
         first = self._under_way[question, tcp] = asyncio.get_running_loop().create_future()
         try:
             order = self._recursors

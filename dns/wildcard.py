@@ -17,7 +17,6 @@ READS_MAX = 32
 SOURCES_MAX = 256
 _DATAGRAM_BYTES_MAX = 65_535
 _ANCILLARY_BYTES = socket.CMSG_SPACE(20)  # struct in6_pktinfo, the larger of the two
-_IP_PKTINFO = 8  # `socket` has it from Python 3.12 on
 _ZERO = bytes(4)
 
 _Ancillary = tuple[int, int, bytes]
@@ -33,7 +32,7 @@ class WildcardTransport(asyncio.DatagramTransport):
         if udp.family == socket.AF_INET6:
             udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
         else:
-            udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+            udp.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
         udp.setblocking(False)
         self._udp = udp
         self._deliver: Any = protocol.datagram_received

@@ -1,11 +1,10 @@
 """Fixtures and settings that apply to every test, however the run was started."""
 
-import ast
 import gc
 import inspect
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 from pathlib import Path
@@ -102,14 +101,3 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
         for name, value in report.user_properties:
             if name == "told":
                 terminalreporter.write_line(str(value))
-
-
-def _without_collections(parse: Callable[..., ast.AST], *args: Any, **named: Any) -> ast.AST:
-    """A collected future logs its traceback, which parses too. Python 3.11 then raises SystemError (gh-106905)."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return parse(*args, **named)
-    finally:
-        if was_enabled:
-            gc.enable()

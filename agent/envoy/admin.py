@@ -26,7 +26,11 @@ _THREADS = SideThreads(64, "envoy-admin")
 
 @contextmanager
 def short_path(path: Path) -> Iterator[str]:
-    """Yield a short alias of `path`, because a Unix socket path is limited to 107 bytes. Raises OSError."""
+    """Yield a short alias of `path`, because a Unix socket path is limited to 107 bytes. Raises OSError.
+
+    Serve a socket that was bound to the alias with `create_server`. `create_unix_server` would look the alias up when
+    it is no longer valid, and later remove the file that it then names.
+    """
     directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{directory}/{path.name}"

@@ -67,8 +67,6 @@ class AdsPorts:
 
                 await listener.serve(sock, tls, ads.protocol)
             else:
-                # Also for Unix sockets. From Python 3.13 on, `create_unix_server` looks up the path that the socket
-                # was bound to, which is no longer valid after `short_path`, and removes the file when it is closed.
                 with closing(await loop.create_server(ads.protocol, sock=sock.dup())):
                     await asyncio.Event().wait()
         finally:

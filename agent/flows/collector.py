@@ -30,7 +30,7 @@ from rostra.agent.xds.authorization.jwt_reasons import FAILURE_PREFIX, OF_OTHER_
 from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, SOURCE, Counts, Flow, FlowQuery
 from rostra.mesh.proxy_limits import BY_RULE
 from rostra.runtime.clocks.trusted_clock import TrustedClock
-from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
+from rostra.runtime.concurrency.tasks import Tasks, shield, wait_at_most
 from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.metrics import Metrics
 from rostra.wire.blocks import blocks_of
@@ -230,7 +230,7 @@ class FlowCollector:
             self._flow_log.losses["dropped"] += lines.unreadable  # an agent restart truncates one line
             lines.unreadable = 0
 
-        await asyncio.shield(self._run(work))  # cancellation must not lose the batch
+        await shield(self._run(work))  # cancellation must not lose the batch
         for observer in self.on_connections if connections else ():
             observer(connections)
         while self._lines.unrouted:

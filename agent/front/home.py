@@ -16,7 +16,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.routing import Request, Response
 from rostra.mesh.fields import Json
 from rostra.runtime.caches.limited_map import LimitedMap
-from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
+from rostra.runtime.concurrency.tasks import Tasks, shield, wait_at_most
 from rostra.server.state.engine.rows import read_row
 from rostra.server.state.transfer.migration import CUTTING_OVER, FINAL, FOLLOWING, CurrentPhase, PhaseRow
 from rostra.wire.errors import Conflict, NoLeader, RostraError, Timeout
@@ -263,7 +263,7 @@ class Home:
             finally:
                 self._write_ended()
         # Consul would finish the write even if the client disconnects, so it stays in flight.
-        outcome = await asyncio.shield(self._tasks.start("relay a write", self._relay(request, to_consul)))
+        outcome = await shield(self._tasks.start("relay a write", self._relay(request, to_consul)))
         if isinstance(outcome, RostraError):
             raise outcome
         return outcome

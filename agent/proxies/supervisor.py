@@ -326,7 +326,7 @@ async def publish_conditions(directory: Path) -> None:
         with short_path(path) as short:
             listener.bind(short)
         path.chmod(0o600)
-        with closing(await asyncio.start_unix_server(respond, sock=listener)):
+        with closing(await asyncio.start_server(respond, sock=listener)):
             await asyncio.Event().wait()
 
 

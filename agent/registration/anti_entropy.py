@@ -25,6 +25,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import batched
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.checks.check import CRITICAL, PASSING
@@ -854,9 +855,9 @@ class AntiEntropy:
 
         for stage in sorted({step.stage for step in steps}):
             of_stage = [step for step in steps if step.stage == stage]
-            for start in range(0, len(of_stage), _AT_ONCE):
+            for batch in batched(of_stage, _AT_ONCE, strict=False):
                 # Wait for all writes before the next round, so that a late write cannot undo a newer one.
-                await finish_all(*map(write, of_stage[start : start + _AT_ONCE]))
+                await finish_all(*map(write, batch))
         if refusals or self._refusals:
             self._replace_refusals(scope, {i: self._described(some, ours, catalog) for i, some in refusals.items()})
         for service in new:

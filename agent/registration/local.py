@@ -68,7 +68,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
 from rostra.mesh.unapplied import refusals
 from rostra.runtime.clocks.ticks import next_tick
-from rostra.runtime.concurrency.tasks import Tasks, finish_all
+from rostra.runtime.concurrency.tasks import Tasks, finish_all, shield
 from rostra.runtime.network.targets import ANYWHERE, Targets
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
@@ -106,7 +106,7 @@ def _uncancellable[**P, T](
         task = asyncio.get_running_loop().create_task(change(*args, **kwargs), name=change.__name__)
         local._ongoing.add(task)
         task.add_done_callback(local._ended)
-        return await asyncio.shield(task)
+        return await shield(task)
 
     return done
 

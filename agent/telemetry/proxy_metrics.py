@@ -18,7 +18,7 @@ from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.telemetry.envoy_names import Page
 from rostra.mesh.proxy_config import PAGE, TAGS
 from rostra.runtime.concurrency.slices import next_slice
-from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
+from rostra.runtime.concurrency.tasks import Tasks, shield, wait_at_most
 from rostra.runtime.network import listeners
 from rostra.runtime.network.web_pages import REBOUND, is_rebound
 from rostra.wire.errors import RostraError
@@ -160,7 +160,7 @@ class _Port:
                     body = REBOUND
                 elif method in (b"GET", b"HEAD") and rest.startswith((b"/metrics ", b"/metrics?")):
                     self._text = self._text or self._tasks.start("ask the proxies", self._gather())
-                    body = await asyncio.shield(self._text)
+                    body = await shield(self._text)
                     status = "200 OK"
                 head = f"Content-Type: {CONTENT_TYPE}\r\nContent-Length: {len(body)}\r\nConnection: close"
                 writer.write(f"HTTP/1.1 {status}\r\n{head}\r\n\r\n".encode())

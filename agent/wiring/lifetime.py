@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from itertools import starmap
 
-from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
+from rostra.runtime.concurrency.tasks import Tasks, shield, wait_at_most
 from rostra.runtime.observability import log as logging
 from rostra.wire.errors import RostraError
 
@@ -54,7 +54,7 @@ class Lifetime:
             except RostraError as e:
                 return e
 
-        outcome: T | RostraError = await asyncio.shield(self.tasks.start(name, told()))
+        outcome: T | RostraError = await shield(self.tasks.start(name, told()))
         if isinstance(outcome, RostraError):
             raise outcome
         return outcome

@@ -136,9 +136,8 @@ def _redirect_with_process(ports: Sequence[Port]) -> None:
             control.bind(KEEPER_SOCKET)
             control.listen()
             words = [*_PROGRAM, *_keeper_arguments(ports)]
-            silenced = [(os.POSIX_SPAWN_OPEN, fd, os.devnull, os.O_WRONLY, 0) for fd in (1, 2)]
-            files = [(os.POSIX_SPAWN_DUP2, control.fileno(), 0), *silenced]
-            os.posix_spawn(sys.executable, words, os.environ, file_actions=files, setsid=True)
+            silent = subprocess.DEVNULL
+            subprocess.Popen(words, stdin=control.fileno(), stdout=silent, stderr=silent, start_new_session=True)
 
 
 def _keeper_arguments(ports: Sequence[Port]) -> list[str]:

@@ -228,6 +228,31 @@ async def finish_all(*work: Awaitable[None]) -> None:
             raise error
 
 
+def shield[T](inner: asyncio.Future[T]) -> asyncio.Future[T]:
+    """Return a future that ends as `inner` does, and that can be cancelled without cancelling `inner`.
+
+    If the waiter has left, an error of `inner` is left to its owner. `asyncio.shield` would log it as unhandled, even
+    if it is an ordinary refusal.
+    """
+    if inner.done():
+        return inner
+    outer: asyncio.Future[T] = inner.get_loop().create_future()
+
+    def pass_on(_: object) -> None:
+        if outer.done():
+            return
+        if inner.cancelled():
+            outer.cancel()
+        elif (error := inner.exception()) is not None:
+            outer.set_exception(error)
+        else:
+            outer.set_result(inner.result())
+
+    inner.add_done_callback(pass_on)
+    outer.add_done_callback(lambda _: inner.remove_done_callback(pass_on))
+    return outer
+
+
 async def wait_at_most(timeout_s: float | None, awaitable: Awaitable[object]) -> bool:
     """Wait for `awaitable`, and return True. After `timeout_s`, cancel it and return False. None means no limit."""
     try:

@@ -19,6 +19,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
+from rostra.runtime.concurrency.tasks import shield
 from rostra.runtime.observability import log_queue
 from rostra.runtime.process import signals, syscalls
 from rostra.wire.transport.frames import RPC_FRAME_BYTES_MAX, FrameDecoder, FrameTooLarge, frame, pack, unpack
@@ -149,7 +150,7 @@ class Child:
                     exited.set_result(self._process.wait())
 
             loop.add_reader(self._pidfd, ended)
-        return await asyncio.shield(self._exited)
+        return await shield(self._exited)
 
     def signal(self, number: int) -> None:
         """Send a signal; nothing happens to a child that has ended."""
@@ -158,7 +159,7 @@ class Child:
     async def stop(self, grace_s: float = 10.0) -> int:
         """Send SIGTERM, and SIGKILL after `grace_s`. Return the exit status."""
         self.signal(signal.SIGTERM)
-        # In a task that is being cancelled, `asyncio.timeout` of Python 3.11.2 (Debian 12) raises no TimeoutError.
+        # A timer kills the child even if this task is cancelled.
         killing = asyncio.get_running_loop().call_later(grace_s, self.signal, signal.SIGKILL)
         status = await self.wait()
         killing.cancel()
@@ -222,7 +223,7 @@ async def child_process(
         # Starting a process can take longer than a step of the loop may; the lifeline does not depend on the thread.
         starting = asyncio.get_running_loop().run_in_executor(None, start)
         try:
-            child = await asyncio.shield(starting)
+            child = await shield(starting)
         except asyncio.CancelledError:
             await (await starting).stop(stop_within_s)
             raise

@@ -20,7 +20,7 @@ from typing import NamedTuple
 THREAD_SWITCH_INTERVAL_S = 0.0001
 #: The oldest generation whose collection scans only new objects. Python 3.14.0 to 3.14.4 have an incremental collector,
 #: in which generation 1 means a share of the old objects.
-YOUNG_GENERATION = 0 if (3, 14) <= sys.version_info < (3, 14, 5) else 1
+YOUNG_GENERATION = 0 if sys.version_info < (3, 14, 5) else 1
 #: The intervals of young collections in a busy process, and in an idle one.
 YOUNG_INTERVAL_S = 0.1
 IDLE_YOUNG_INTERVAL_S = 0.25
@@ -63,7 +63,7 @@ def collect_rarely() -> None:
     """Raise the garbage collector's thresholds, so that short-lived objects do not trigger a collection.
 
     A collection scans all young objects while the event loop is blocked: 300 blocking queries hold 40,000 objects,
-    which take 8 ms. Full collections are never automatic.
+    which take 8 ms. These thresholds apply until a task of this module takes the collections over.
     """
     gc.set_threshold(100_000, 20, 2**31 - 1)
 
@@ -79,7 +79,8 @@ async def collect_periodically() -> None:
     """Free an agent's young cycles, as `collect_young_objects` does, until cancelled.
 
     Also run a full collection every `PERIODIC_INTERVAL_S` while it is short. A larger agent relies on `collect_leaks`.
-    Start this just before `freeze_startup_objects`.
+    Start this just before `freeze_startup_objects`. Automatic collections are off meanwhile, because those of an
+    incremental collector scan old objects, whatever the thresholds.
     """
     import asyncio  # here, because the proxy imports this module, and loads neither asyncio nor logging
 
@@ -88,14 +89,20 @@ async def collect_periodically() -> None:
     at_start = sys.getallocatedblocks()
     pace = Pace(AGENT_YOUNG_INTERVAL_S, AGENT_IDLE_YOUNG_INTERVAL_S)
     full_at = time.monotonic() + PERIODIC_INTERVAL_S
-    while True:
-        await asyncio.sleep(pace.next_s())
-        gc.collect(YOUNG_GENERATION)
-        if time.monotonic() < full_at:
-            continue
-        full_at = time.monotonic() + PERIODIC_INTERVAL_S
-        if sys.getallocatedblocks() - at_start <= PERIODIC_BLOCKS_MAX:
-            gc.collect()
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        while True:
+            await asyncio.sleep(pace.next_s())
+            gc.collect(YOUNG_GENERATION)
+            if time.monotonic() < full_at:
+                continue
+            full_at = time.monotonic() + PERIODIC_INTERVAL_S
+            if sys.getallocatedblocks() - at_start <= PERIODIC_BLOCKS_MAX:
+                gc.collect()
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def disable_automatic_collection() -> None:

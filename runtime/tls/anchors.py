@@ -8,9 +8,8 @@ store with the local roots.
 No verifier checks the signature of a trust anchor. Anchors are signed with a constant key, so that equal roots give
 equal bytes.
 
-The built-in proxy could not check trust domains after the handshake: Python 3.11 has no public API for the verified
-chain, and a resumed TLS session has no chain. Without anchors, Envoy's SPIFFE validator would check only a
-certificate's first URI.
+The built-in proxy could not check trust domains after the handshake, because a resumed TLS session has no chain.
+Without anchors, Envoy's SPIFFE validator would check only a certificate's first URI.
 """
 
 import hashlib

@@ -11,7 +11,7 @@ from functools import partial
 from rostra.runtime.clocks.trusted_clock import is_in_future
 from rostra.runtime.clocks.wall_clock import WallClock, show_time
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
-from rostra.runtime.concurrency.tasks import wait_at_most
+from rostra.runtime.concurrency.tasks import shield, wait_at_most
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
 from rostra.runtime.tls.identity import NodeIdentity, describe_lapse, has_lapsed
@@ -89,7 +89,7 @@ class OwnCertificate:
             install = partial(identity.install_certificate, *pems, trust_enrolment=answer["trusts_secret"])
             installing = asyncio.ensure_future(asyncio.to_thread(install))
             try:
-                await asyncio.shield(installing)
+                await shield(installing)
             finally:
                 await installing  # a thread cannot be cancelled, and a stopped server must write no more files
             log.info("renewed the certificate from the cluster CA", renew_at=show_time(identity.renew_at))

@@ -15,6 +15,7 @@ import math
 from collections import deque
 from collections.abc import Mapping
 from functools import partial
+from itertools import batched
 
 from rostra.runtime.clocks.ticks import next_tick, until_tick_s
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
@@ -276,8 +277,8 @@ class LeaderDuties:
         news: list[CoordinateRow] = []
         async for rows in in_slices(told.values(), lane=ESSENTIAL):
             news += [row for row in rows if self._node.store.tables.coordinates.get(row.node.lower()) != row]
-        for at in range(0, len(news), COORDINATES_AT_ONCE):
-            part = tuple((c.node, c.vec, c.error, c.adjustment, c.height) for c in news[at : at + COORDINATES_AT_ONCE])
+        for batch in batched(news, COORDINATES_AT_ONCE, strict=False):
+            part = tuple((c.node, c.vec, c.error, c.adjustment, c.height) for c in batch)
             await self._node.own_write(UpdateCoordinates(coordinates=part), hold_s=2)
         return bool(self._coordinates)
 

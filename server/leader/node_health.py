@@ -10,6 +10,7 @@ import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
+from itertools import batched
 
 from rostra import CONSUL_API_VERSION
 from rostra.runtime.caches.limited_map import LimitedMap
@@ -490,9 +491,9 @@ class NodeHealth:
                 with self._refusals_of(member):
                     await write()
 
-        for at in range(0, len(changes), CHANGED_AT_ONCE):
+        for batch in batched(changes, CHANGED_AT_ONCE, strict=False):
             async with self._changing:
-                some = (change(*one) for one in changes[at : at + CHANGED_AT_ONCE])
+                some = (change(*one) for one in batch)
                 errors = [error for error in await asyncio.gather(*some, return_exceptions=True) if error]
             if errors:
                 raise errors.pop()

@@ -15,7 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from rostra.runtime.caches.limited_map import LimitedMap
-from rostra.runtime.concurrency.tasks import wait_at_most
+from rostra.runtime.concurrency.tasks import shield, wait_at_most
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.members.bootstrap_file import Membership, ServerInfo, dump_membership, parse_server
 from rostra.server.members.bootstrap_protocol import MEMBER, WAITING
@@ -468,7 +468,7 @@ class Roster:
         self._change = what
         change = raft.change_members(new)
         change.add_done_callback(lambda done: self._changed(what, done))
-        if not await wait_at_most(CHANGE_S, asyncio.shield(change)):
+        if not await wait_at_most(CHANGE_S, shield(change)):
             raise Timeout(
                 f"{what}: not committed within {CHANGE_S:.0f} s, it may still be done; see `rostra operator raft"
                 " list-peers`"

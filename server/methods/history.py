@@ -7,6 +7,7 @@ from functools import partial
 from msgspec.structs import asdict
 
 from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
+from rostra.runtime.concurrency.tasks import shield
 from rostra.server.node.home import check_home
 from rostra.server.node.lockout import check_lockout
 from rostra.server.node.policies import Compiling
@@ -112,7 +113,7 @@ class HistoryMethods:
                     if node.can(caller) == can:
                         return result
                 except Compiling as compiling:
-                    await asyncio.shield(compiling.done)
+                    await shield(compiling.done)
         raise NoLeader("the token's permissions keep changing: retry the request")
 
     def _prepare(

@@ -6,6 +6,7 @@
 import asyncio
 from binascii import a2b_base64
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from itertools import batched
 from typing import Any, NamedTuple
 
 import orjson
@@ -121,8 +122,7 @@ class Consul:
     async def lock_delayed(self, keys: Sequence[str]) -> set[str]:
         """Return those of the keys that are in a lock delay. The transactions fail in any case, and write nothing."""
         found = set()
-        for at in range(0, len(keys), TXN_OPERATIONS_MAX):
-            some = keys[at : at + TXN_OPERATIONS_MAX]
+        for some in batched(keys, TXN_OPERATIONS_MAX, strict=False):
             outcome = await self.transact({"Verb": "lock", "Key": key, "Session": _NO_SESSION} for key in some)
             found.update({some[one["OpIndex"]] for one in outcome["Errors"] if one["What"].endswith("lock delay")})
         return found

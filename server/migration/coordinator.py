@@ -13,7 +13,7 @@ from rostra.acl.authorizer import EVERYTHING
 from rostra.mesh.entries import KINDS
 from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
-from rostra.runtime.concurrency.tasks import Tasks
+from rostra.runtime.concurrency.tasks import Tasks, shield
 from rostra.runtime.migration.host_policies import RULES
 from rostra.runtime.migration.policy_fence import fenced, unfenced
 from rostra.runtime.observability import conditions
@@ -348,7 +348,7 @@ class Fence:
             writing = self._tasks.start("change a policy", self._write(policy, rules))
             self._in_flight.add(writing)
             writing.add_done_callback(self._in_flight.discard)
-            if failure := await asyncio.shield(writing):
+            if failure := await shield(writing):
                 raise failure
 
     async def _write(self, policy: _Policy, rules: str) -> Unavailable | None:

@@ -12,6 +12,7 @@ from rostra.acl.compiled_policy import CompiledPolicy
 from rostra.acl.rules import Grant, read_rules
 from rostra.acl.templates import grants_of
 from rostra.runtime.concurrency.side_threads import SideThreads
+from rostra.runtime.concurrency.tasks import shield
 from rostra.runtime.parsing.hcl import SyntaxProblem, parse_entries
 from rostra.server.state.access.acl import Identity, PolicyRow, RoleRow, TokenRow
 from rostra.server.state.engine.lookups import Lookups
@@ -40,7 +41,7 @@ async def when_compiled[T](attempt: Callable[[], T]) -> T:
             return attempt()
         except Compiling as compiling:
             done = compiling.done
-        await asyncio.shield(done)
+        await shield(done)
 
 
 class CompiledPolicies:

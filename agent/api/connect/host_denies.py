@@ -15,6 +15,7 @@ from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.mesh.gateways import TERMINATING
 from rostra.mesh.ineffective import odd_name
+from rostra.runtime.concurrency.tasks import shield
 from rostra.wire.errors import BadRequest, NoLeader, RostraError, Timeout
 from rostra.wire.methods.mesh import HOST_DENIES_LIST, HOST_DENIES_LISTED_MAX, ServicePair
 
@@ -74,7 +75,7 @@ async def _change(request: Request, agent: Agent, is_wanted: bool) -> Response:
         except RostraError as error:
             return error.detached()
 
-    outcome = await asyncio.shield(agent.envoys.tasks.start("store a host deny", store()))
+    outcome = await shield(agent.envoys.tasks.start("store a host deny", store()))
     if isinstance(outcome, RostraError):
         raise outcome.detached()
     agent.envoys.admit_running()

@@ -29,7 +29,7 @@ from rostra.agent.cluster.caching.watch_views import WatchViews
 from rostra.agent.cluster.contact import HOLD_S, PROBE_S
 from rostra.agent.cluster.interface import Barrier, Mode, ReadAnswer, Servers
 from rostra.runtime.caches.eviction import EvictionQueue
-from rostra.runtime.concurrency.tasks import Tasks
+from rostra.runtime.concurrency.tasks import Tasks, shield
 from rostra.runtime.observability.metrics import Metrics
 from rostra.server.state.access.acl import token_digest, token_hash
 from rostra.server.state.engine.protocols import Query
@@ -203,7 +203,7 @@ class Results:
             task.add_done_callback(lambda _: self._read_done(key, started))
             if admission is not None:
                 admission.hold_during(task)
-        return asyncio.shield(read.task)
+        return shield(read.task)
 
     def _in_flight(self, key: _CacheKey, token: str, min_index: int) -> _Read | None:
         read = self._reads.get(key)

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from rostra.agent.cluster.interface import Key, Row
 from rostra.runtime.concurrency.slices import each_in_slices, in_slices, next_slice
+from rostra.runtime.concurrency.tasks import shield
 from rostra.server.state.engine.rows import WireRow
 
 #: A slice of encoding or filtering ends after so many rows or so long, whichever is first.
@@ -116,7 +117,7 @@ class RowSet[R]:
                 state.task = asyncio.create_task(self._encode_in_slices(state), name="render slices")
             task = state.task
             try:
-                await asyncio.shield(task)
+                await shield(task)
             finally:
                 if task.done() and state.task is task:
                     state.task = None

@@ -8,6 +8,7 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import batched
 from typing import NamedTuple
 
 from rostra.agent.cluster.caching.cache import Results
@@ -82,8 +83,8 @@ class WantedImports:
             if due_at <= now and want.query.site in self._links:
                 groups[want.query.site, want.token].append(want)
         for wants in groups.values():
-            for at in range(0, len(wants), WANT_SERVICES_MAX):
-                await self._ask(wants[at : at + WANT_SERVICES_MAX])
+            for some in batched(wants, WANT_SERVICES_MAX, strict=False):
+                await self._ask(some)
 
     async def _ask(self, wants: Sequence[_Want]) -> None:
         site = wants[0].query.site

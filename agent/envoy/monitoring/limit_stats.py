@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import batched
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
@@ -116,8 +117,7 @@ class _Watch:
         if not stats[_HAS_OVERRIDES]:  # a new process has taken over
             self.sent = {}
         changes = list(limit_changes(self.sent, wanted).items())
-        for start in range(0, len(changes), _BATCH):
-            batch = dict(changes[start : start + _BATCH])
+        for batch in map(dict, batched(changes, _BATCH, strict=False)):
             values = {
                 f"envoy.resource_limits.listener.{name}.connection_limit": "" if limit is None else str(limit)
                 for name, limit in batch.items()

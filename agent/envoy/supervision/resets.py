@@ -61,7 +61,7 @@ class Resetter:
             with short_path(path) as short:
                 listener.bind(short)
             path.chmod(0o600)
-            with closing(await asyncio.start_unix_server(self._respond, sock=listener, limit=MESSAGE_BYTES_MAX)):
+            with closing(await asyncio.start_server(self._respond, sock=listener, limit=MESSAGE_BYTES_MAX)):
                 tasks = Tasks("agent.proxies")
                 tasks.supervise("dead peers", self._close_dead_peers)
                 try:

@@ -227,7 +227,7 @@ class HttpServer:
         """Listen on a Unix socket. Raises like `sockets.listen_unix`."""
         sock = stored_sockets.claim("http", path, 0) or sockets.listen_unix(path, mode, owner)
         loop = asyncio.get_running_loop()
-        self._listeners.append(await loop.create_unix_server(self._new_connection, sock=sock, backlog=sockets.BACKLOG))
+        self._listeners.append(await loop.create_server(self._new_connection, sock=sock, backlog=sockets.BACKLOG))
         self._unix_paths.append(path)
 
     async def finish_writes(self, timeout_s: float = FINISH_WRITES_S, *, grace_s: float = GRACE_S) -> None:

@@ -108,7 +108,7 @@ def _shared(value: object) -> object:
 
 @lru_cache(_SHARED_MAX)
 def _first_of(text: str) -> str:
-    """Return the cached copy of a string. `sys.intern` is not used because Python 3.12 never frees interned strings."""
+    """Return the cached copy of a string. `sys.intern` would spend memory on every string that occurs only once."""
     return text
 
 

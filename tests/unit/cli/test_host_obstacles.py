@@ -1,6 +1,9 @@
 """Restrictions of a host are named, with a remedy. Each is imitated, because it needs another kernel or Python."""
 
 import errno
+import socket
+import sys
+import uuid
 from unittest.mock import Mock
 
 import pytest
@@ -8,6 +11,7 @@ import pytest
 from rostra.agent.envoy.supervision import short_drain
 from rostra.cli.firewall import kernel_sockets, migrate_redirect
 from rostra.cli.migration.host import migrate_drain, migrate_front
+from rostra.runtime.migration.front import Port
 
 
 @pytest.mark.parametrize("error", [TypeError, ValueError])
@@ -32,6 +36,22 @@ def test_yama_is_named_if_it_forbids_resets(monkeypatch, tmp_path, scope, remedy
     (tmp_path / "scope").write_text(f"{scope}\n")
     monkeypatch.setattr(short_drain, "PTRACE_SCOPE", tmp_path / "scope")
     assert remedy in short_drain.short_drain_of("Operation not permitted").remedy
+
+
+def test_keeper_of_a_host_without_systemd_gets_its_own_session_and_the_listener(monkeypatch):
+    keeper = """
+import os, socket
+listener = socket.socket(fileno=0)
+listener.settimeout(60)
+listener.accept()[0].send(b"%d" % (os.getsid(0) == os.getpid()))
+"""
+    monkeypatch.setattr(migrate_redirect, "_PROGRAM", (sys.executable, "-c", keeper))
+    monkeypatch.setattr(migrate_redirect, "KEEPER_SOCKET", f"\0{uuid.uuid4()}")
+    monkeypatch.setattr(migrate_redirect, "run", Mock())
+    migrate_redirect._redirect_with_process([Port("http", "127.0.0.1", 8500, 28500)])
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(migrate_redirect.KEEPER_SOCKET)
+        assert client.recv(1) == b"1"
 
 
 def test_front_changes_nothing_if_the_kernel_cannot_close_connections(rostra_cli, agent, monkeypatch):

@@ -1,7 +1,4 @@
-"""The Unix sockets on which the agent serves xDS, on both event loops.
-
-From Python 3.13 on, `create_unix_server` looks up and later removes the path that a socket was bound to.
-"""
+"""The Unix sockets on which the agent serves xDS, on both event loops."""
 
 import asyncio
 from types import SimpleNamespace

@@ -51,6 +51,19 @@ async def test_a_service_comes_with_its_checks_and_leaves_with_them() -> None:
             await local.deregister_service("w1")
 
 
+async def test_refusal_is_no_unhandled_error_if_its_caller_has_left() -> None:
+    unhandled = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
+    async with agent() as local:
+        async with local._change("service absent"):
+            caller = asyncio.create_task(local.deregister_service("absent"))
+            await asyncio.sleep(0)
+            caller.cancel()
+            await asyncio.wait([caller])
+        await eventually(lambda: not local._ongoing)
+    assert unhandled == []
+
+
 async def test_a_new_check_runs_at_once() -> None:
     async with agent() as local, listening() as address:
         await local.register_service({"Name": "web", "Check": {"TCP": address, "Interval": "1h"}})

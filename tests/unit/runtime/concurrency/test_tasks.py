@@ -3,11 +3,12 @@
 import asyncio
 import subprocess
 import sys
+import weakref
 
 import pytest
 
 from rostra.runtime.concurrency.backoff import Backoff
-from rostra.runtime.concurrency.tasks import Tasks, on_failure, report_callback_errors, retry, wait_at_most
+from rostra.runtime.concurrency.tasks import Tasks, on_failure, report_callback_errors, retry, shield, wait_at_most
 from rostra.runtime.observability import conditions
 from tests.support.waiting import eventually
 
@@ -199,3 +200,26 @@ threading.Event().wait(20)
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
     assert done.returncode == 70
     assert "a thread died; exiting: thread=journal" in done.stderr
+
+
+async def test_shielded_future_passes_on_its_result_error_and_cancellation():
+    inner = [asyncio.Future() for _ in range(3)]
+    outer = [shield(one) for one in inner]
+    error = ValueError()
+    inner[0].set_result(1)
+    inner[1].set_exception(error)
+    inner[2].cancel()
+    await asyncio.wait(outer)
+    assert outer[0].result() == 1
+    assert outer[1].exception() is error
+    assert outer[2].cancelled()
+
+
+async def test_shielded_future_outlives_a_waiter_and_does_not_keep_it():
+    inner = asyncio.Future()
+    outer = shield(inner)
+    reference = weakref.ref(outer)
+    outer.cancel()
+    del outer
+    await eventually(lambda: reference() is None)
+    assert not inner.done()

@@ -90,6 +90,23 @@ asyncio.run(main())
     assert done.stdout.split() == ["skipped", "freed"]
 
 
+async def test_agent_starts_no_automatic_collection_which_might_scan_old_objects():
+    def note(phase, _):
+        phases.append(phase)
+
+    phases = []
+    task = asyncio.create_task(tuning.collect_periodically())
+    await asyncio.sleep(0)
+    gc.callbacks.append(note)
+    kept = [[] for _ in range(3 * gc.get_threshold()[0])]
+    gc.callbacks.remove(note)
+    del kept
+    task.cancel()
+    await asyncio.wait([task])
+    assert phases == []
+    assert gc.isenabled()
+
+
 async def test_agent_frees_old_cycles_without_waiting_for_more_allocations(monkeypatch):
     monkeypatch.setattr(tuning, "PERIODIC_INTERVAL_S", 0.01)
     monkeypatch.setattr(tuning, "PERIODIC_BLOCKS_MAX", 1 << 62)
@@ -111,9 +128,7 @@ async def test_periodic_collection_skips_a_large_heap(monkeypatch):
         return readings.pop(0) if readings else 1 << 62
 
     monkeypatch.setattr(tuning, "sys", SimpleNamespace(getallocatedblocks=blocks))
-    monkeypatch.setattr(
-        tuning, "gc", SimpleNamespace(collect=lambda young=0: young or collected_at.append(len(readings)))
-    )
+    monkeypatch.setattr(gc, "collect", lambda *young: young or collected_at.append(len(readings)))
     monkeypatch.setattr(tuning, "PERIODIC_INTERVAL_S", 0)
     task = asyncio.create_task(tuning.collect_periodically())
     await eventually(lambda: not readings)

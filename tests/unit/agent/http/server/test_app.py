@@ -240,6 +240,12 @@ async def test_it_listens_on_a_unix_socket_and_replaces_one_left_behind(api, tmp
     await api.server.listen_unix(path, owner=(str(os.getuid()), str(os.getgid())))
 
 
+async def test_unix_socket_file_stays_until_the_server_is_closed(api, tmp_path):
+    await api.server.listen_unix(str(tmp_path / "s"))
+    await api.server.finish_writes(grace_s=0)
+    assert (tmp_path / "s").is_socket()
+
+
 async def test_forbidden_socket_owner_is_explained(api, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "chown", Mock(side_effect=PermissionError))
     with pytest.raises(BadRequest, match=r"unix_sockets: .*SystemCallFilter=@chown"):
