@@ -11,7 +11,7 @@ import re
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_origin
 
 CHARS_MAX = 4096
 NESTING_MAX = 16
@@ -163,8 +163,9 @@ class _Evaluation:
         except TypeError:
             raise ValueError(f"wrong number of arguments for {name}: {len(arguments)}") from None
         for number, (parameter, value) in enumerate(bound.arguments.items(), 1):
-            wanted = str(signature.parameters[parameter].annotation).partition("[")[0]
-            if wanted in _TYPES and type(value).__name__ != wanted:
+            annotation = signature.parameters[parameter].annotation
+            wanted = get_origin(annotation) or annotation
+            if wanted in _TYPES and type(value) is not wanted:
                 raise ValueError(f"argument {number} of {name} must be {_TYPES[wanted]}")
         return function(*arguments)
 
@@ -280,7 +281,7 @@ def _compare(holds: Callable[[object, object], bool], left: object, right: objec
     return holds(left, right)
 
 
-_TYPES = {"str": "a string", "int": "a number", "list": "a list of interfaces"}
+_TYPES = {str: "a string", int: "a number", list: "a list of interfaces"}
 _BUILT_IN: Functions = {
     "and": lambda first, *rest: next((value for value in (first, *rest) if not value), (first, *rest)[-1]),
     "or": lambda first, *rest: next((value for value in (first, *rest) if value), (first, *rest)[-1]),

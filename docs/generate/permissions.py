@@ -107,7 +107,7 @@ def permissions_of(route: Route) -> list[str]:
             for step in _steps(one.__code__):
                 if step.opname == "LOAD_GLOBAL":
                     waiting.append(one.__globals__.get(step.argval))
-                elif step.opname in ("LOAD_METHOD", "LOAD_ATTR"):
+                elif step.opname == "LOAD_ATTR" and step.argval != "__annotations__":  # which cannot be evaluated
                     asked.update({step.argval} & _QUESTIONS)
                     waiting.append(getattr(LocalAgent, step.argval, None))
                     waiting += [getattr(kind, step.argval) for kind in KINDS.values() if step.argval in _OF_KINDS]
@@ -118,5 +118,5 @@ def _steps(code: CodeType) -> Iterator[dis.Instruction]:
     """With those of what is defined inside."""
     for step in dis.get_instructions(code):
         yield step
-        if isinstance(step.argval, CodeType):
+        if isinstance(step.argval, CodeType) and step.argval.co_name != "__annotate__":
             yield from _steps(step.argval)

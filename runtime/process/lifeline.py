@@ -19,7 +19,6 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
-from rostra.runtime.concurrency.tasks import shield
 from rostra.runtime.observability import log_queue
 from rostra.runtime.process import signals, syscalls
 from rostra.wire.transport.frames import RPC_FRAME_BYTES_MAX, FrameDecoder, FrameTooLarge, frame, pack, unpack
@@ -150,7 +149,9 @@ class Child:
                     exited.set_result(self._process.wait())
 
             loop.add_reader(self._pidfd, ended)
-        return await shield(self._exited)
+        if not self._exited.done():
+            await asyncio.wait([self._exited])  # a waiter that is cancelled must not cancel the others
+        return self._exited.result()
 
     def signal(self, number: int) -> None:
         """Send a signal; nothing happens to a child that has ended."""
@@ -223,10 +224,11 @@ async def child_process(
         # Starting a process can take longer than a step of the loop may; the lifeline does not depend on the thread.
         starting = asyncio.get_running_loop().run_in_executor(None, start)
         try:
-            child = await shield(starting)
+            await asyncio.wait([starting])
         except asyncio.CancelledError:
             await (await starting).stop(stop_within_s)
             raise
+        child = starting.result()
         try:
             yield child
         finally:

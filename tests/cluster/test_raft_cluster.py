@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import uvloop
 from msgspec.structs import replace
 
 from rostra.server.raft.configuration import LEARNER, VOTER, Member, Members
@@ -22,18 +21,10 @@ from tests.support.raft_peers import propose
 from tests.support.raft_state import AppliedEntries
 from tests.support.waiting import PATIENCE, eventually
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.cluster,
-    pytest.mark.filterwarnings("ignore:Overriding the .event_loop_policy"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
+USES_UVLOOP = True
 TIMING = Timing()
-
-
-@pytest.fixture(scope="module")
-def event_loop_policy() -> asyncio.AbstractEventLoopPolicy:
-    return uvloop.EventLoopPolicy()
 
 
 class Network:
@@ -594,3 +585,7 @@ async def write_for_ever(cluster: RaftCluster) -> None:
     while True:
         await cluster.write(b"more %d" % number)
         number += 1
+
+
+async def test_this_module_runs_on_uvloop() -> None:
+    assert type(asyncio.get_running_loop()).__module__ == "uvloop"
