@@ -17,6 +17,7 @@ from tests.support.mesh.two_services import Mesh, register
 from tests.support.mesh_entries import intentions
 from tests.support.processes import REPO, ROSTRA, Agent, EchoServer, Processes, eventually, free_port
 from tests.support.real_consul import CONSUL, needs_consul
+from tests.support.releases import release
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
@@ -50,12 +51,21 @@ def greeting(host: str, port: int) -> str:
         return heard(connection)
 
 
-def test_docs_example_serves_callers_that_intentions_allow(mesh: Mesh, module_processes: Processes) -> None:
+@pytest.mark.parametrize("library", ["current", "0.7.0"])
+def test_docs_example_serves_callers_that_intentions_allow(
+    mesh: Mesh, module_processes: Processes, library: str, tmp_path: Path
+) -> None:
+    """The example is a server and a client. Applications on a Python before 3.14 keep the library of 0.7.0."""
     agent = mesh.agent
     port = free_port(mesh.agent.host)
     (example,) = re.findall(r"```python\n(.*?)```", (REPO / "docs/guides/mesh.md").read_text(), re.DOTALL)
     program = example.replace('"0.0.0.0", 8443', f"{agent.host!r}, {port}")
-    running = module_processes.start([sys.executable, "-P", "-c", program], env={"CONSUL_HTTP_ADDR": agent.api.address})
+    environment = {"CONSUL_HTTP_ADDR": agent.api.address}
+    if library != "current":
+        environment |= release(library, tmp_path)
+        program = f"import rostra; assert rostra.__version__ == {library!r}\n{program}"
+    agent.api.done("/v1/config", intentions("greeter", web="allow"))
+    running = module_processes.start([sys.executable, "-P", "-c", program], env=environment)
     register_native(agent, "greeter", port)
     write(agent, "service-resolver", "api", Redirect={"Service": "greeter"})
     reaches(mesh, "api greets web")
