@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from rostra.runtime.process import build
 from rostra.wire.values.pattern import pattern
 
 REQUEST_S = 10
@@ -25,6 +26,16 @@ PACKAGES = {"aws": "boto3", "gce": "google-api-python-client", "azure": "azure-i
 
 class Incomplete(Exception):
     """The `retry_join` entry lacks a required setting, such as the region, and the environment does not supply it."""
+
+
+def how_to_get_sdk(provider: str) -> str:
+    """Return the advice for a host that lacks a provider's SDK. A bundle has no pip."""
+    if not build.BUNDLE:
+        return f"pip install {PACKAGES[provider]}"
+    return (
+        f"build Rostra with CLOUDS={provider}, and install the package rostra-{provider} or that archive"
+        f" (in Ansible, set rostra_clouds: [{provider}])"
+    )
 
 
 def aws(keys: dict[str, str]) -> Iterator[str]:
@@ -183,7 +194,7 @@ def _reason(provider: str, error: Exception) -> str:
     if isinstance(error, Incomplete):
         return str(error)
     if isinstance(error, ImportError):
-        return f"the cloud's SDK is not installed: pip install {PACKAGES[provider]}"
+        return f"the cloud's SDK is not installed: {how_to_get_sdk(provider)}"
     if isinstance(error, OSError) and error.errno and error.errno > 0:
         return f"{type(error).__name__}: {os.strerror(error.errno)}"
     response = getattr(error, "response", None)

@@ -253,9 +253,9 @@ def _settle_cloud(found: LoadState, source: JoinSource, setting: str) -> JoinSou
     if unknown := unknown_keys(source):
         found.concern(where, key, f"provider={source.provider} ignores these keys: {', '.join(unknown[:8])}")
     if not has_sdk(source.provider):
-        from rostra.agent.cluster.clouds import PACKAGES
+        from rostra.agent.cluster.clouds import how_to_get_sdk
 
-        why = f"provider={source.provider} finds no server without its SDK: pip install {PACKAGES[source.provider]}"
+        why = f"provider={source.provider} finds no server without its SDK: {how_to_get_sdk(source.provider)}"
         found.concern(where, key, why)
     return source
 

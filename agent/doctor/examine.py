@@ -19,6 +19,7 @@ from rostra.agent.config.access import under_policy
 from rostra.agent.doctor import host, servers, startup
 from rostra.agent.doctor.facts import AgentStatus, Facts, Redirect
 from rostra.runtime.network.redirects import UNIT_DIR, WANTS, confirmed_tables, listed_table, loaded_rules
+from rostra.runtime.process import build
 from rostra.runtime.storage.stored_policy import read_policy
 from rostra.wire.errors import RostraError
 from rostra.wire.values.shell import shell_words
@@ -31,6 +32,8 @@ Probes = dict[str, Callable[[], object]]
 _LOCKS = {"rostra": "agent.lock", "rostra-server": "server/lock", "rostra-proxies": "proxies.lock"}
 #: An executable mapping of a deleted file. Those of memfd and shared memory never had a name.
 _REPLACED = re.compile(r"^\S+ r-xp \S+ \S+ \d+ +(/(?!memfd:|dev/).*) \(deleted\)$", re.MULTILINE)
+#: The directory of a bundle's interpreter. No other Python lacks a version in its file name. dpkg and rpm add a suffix.
+_BUNDLE = re.compile(r" (/.*)/bin/python(?:\.dpkg-\w+|;\w+)?(?: \(deleted\))?$", re.MULTILINE)
 #: Exists if the host was booted with systemd: see sd_booted(3).
 SYSTEMD_DIR = Path("/run/systemd/system")
 
@@ -75,7 +78,7 @@ def gather(
         raise response
     api, peers = response
     if api is not None and api.is_config_unknown:  # the default ports may belong to another program
-        return Facts(time.time(), __version__, config=config, api=api)
+        return Facts(time.time(), __version__, build.BUILD, config=config, api=api)
     probes = _host_probes(config, config_paths, api)
     if config.data_dir and not config.dev:
         probes |= _data_dir_probes(config, config_paths, peers)
@@ -93,6 +96,7 @@ def gather(
     return Facts(
         time.time(),
         __version__,
+        build.BUILD,
         https_problem=https_problem,
         config=config,
         ports=host.ports(config),
@@ -215,13 +219,26 @@ def replaced_libraries(data_dir: str) -> dict[str, list[str]] | None:
         if not (process := host.holder(Path(data_dir, lock))):
             continue
         try:
-            paths = _REPLACED.findall(Path(f"/proc/{process.pid}/maps").read_text(errors="replace"))
+            mappings = _mappings(process.pid)
         except PermissionError:
             return None
-        # The proxies' supervisor is meant to outlive upgrades of Rostra, which replace its Python packages.
-        if names := {Path(path).name for path in paths if unit != "rostra-proxies" or "/site-packages/" not in path}:
-            found[unit] = sorted(names)
+        if names := _replaced_in(mappings, is_supervisor=unit == "rostra-proxies"):
+            found[unit] = names
     return found
+
+
+def _mappings(pid: int) -> str:
+    return Path(f"/proc/{pid}/maps").read_text(errors="replace")
+
+
+def _replaced_in(mappings: str, *, is_supervisor: bool) -> list[str]:
+    paths = _REPLACED.findall(mappings)
+    root = next(iter(_BUNDLE.findall(mappings)), "")
+    if is_supervisor:  # it is meant to outlive upgrades of Rostra, which replace its bundle or its Python packages
+        paths = [one for one in paths if "/site-packages/" not in one and not (root and one.startswith(f"{root}/"))]
+    elif root and build.BUNDLE and build.read_bundle(root) != build.BUNDLE:  # each build has its own directory
+        return ["Rostra"]
+    return sorted({Path(path).name for path in paths})
 
 
 def replacements(data_dir: str, config_paths: Iterable[str]) -> dict[str, str]:

@@ -201,6 +201,8 @@ class AgentStatus(NamedTuple):
     is_config_unknown: bool = False
     #: The versions of the Envoys that are connected to the agent.
     envoy_versions: tuple[str, ...] = ()
+    #: "" unless the agent runs from a bundle.
+    build: str = ""
 
 
 class Redirect(NamedTuple):
@@ -215,6 +217,8 @@ class Redirect(NamedTuple):
 class Facts:
     now: float
     version: str
+    #: The build of this command; "" unless it runs from a bundle.
+    build: str = ""
     #: Errors in the configuration. If there are any, `config` is None.
     config_problems: tuple[str, ...] = ()
     #: An error that concerns only the HTTPS certificate files.

@@ -60,7 +60,7 @@ from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging
 from rostra.runtime.observability.loop_lag import LoopSteps
 from rostra.runtime.observability.metrics import Metrics
-from rostra.runtime.process import stored_sockets, systemd, tuning
+from rostra.runtime.process import build, stored_sockets, systemd, tuning
 from rostra.runtime.tls.node_role import server_key_hash
 from rostra.wire.errors import Conflict
 
@@ -456,4 +456,4 @@ def add_gauges(node: OwnNode, link: ServerLink, agent: Agent) -> None:
     metrics.gauge("runtime.heap_objects", sys.getallocatedblocks)
     metrics.gauge("runtime.tasks", lambda: len(asyncio.all_tasks()))
     metrics.gauge("agent.tls.cert.expiry", node.certificate_expires_in_s)
-    metrics.gauge("version", 1, {"version": __version__})
+    metrics.gauge("version", 1, {"version": __version__} | ({"build": build.BUILD} if build.BUILD else {}))

@@ -63,6 +63,7 @@ ALLOWED = {
         "runtime.concurrency.backoff",
         "runtime.clients.client_settings",
         "runtime.clients.client_tls",
+        "runtime.process.build",
         "runtime.consul_version",
         "runtime.process.core_dumps",
         "runtime.observability.escape",

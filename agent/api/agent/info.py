@@ -27,6 +27,7 @@ from rostra.agent.views.wan import remote_servers
 from rostra.agent.xds.program import VERSIONS
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.runtime.consul_version import ANNOUNCED, node_meta
+from rostra.runtime.process import build
 from rostra.server.state.discovery.coordinate import Coordinates
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import MemberRow, read_row
@@ -107,6 +108,7 @@ async def version(request: Request, agent: Agent) -> Response:
     shown: dict[str, object] = {"SHA": "", "BuildDate": _NO_DATE, "HumanVersion": _announced(agent)}
     shown["Rostra"] = __version__
     if not remote_address(request.remote):  # for `rostra doctor`, which may have no token
+        shown |= {"RostraBuild": build.BUILD} if build.BUILD else {}
         shown["HTTPFastPath"] = {"DisabledBy": agent.fast_path.disabled_by, "Problem": ""}  # never set, but released
         shown["ConsulAPI"] = {"Setting": agent.config.consul_api, "Differences": agent.api_differences.as_json()}
     return json_response(shown)
@@ -169,7 +171,7 @@ async def _stats(agent: Agent, is_server: bool, members: Collection[MemberRow], 
             "connected_to": str(agent.servers.server_hello.get("name", "")) if agent.servers.connected else "",
             "services": str(len(local.services)) if local is not None else "0",
         },
-        "build": {"prerelease": "", "revision": "", "version": _announced(agent), "rostra": __version__},
+        "build": {"prerelease": "", "revision": build.BUILD, "version": _announced(agent), "rostra": __version__},
         "consul": {
             "acl": "enabled" if agent.config.acl_enabled else "disabled",
             "bootstrap": _text(agent.config.bootstrap and not agent.config.dev),

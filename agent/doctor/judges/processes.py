@@ -107,7 +107,11 @@ def agent_version(facts: Facts) -> Verdict:
     if not facts.api.version:
         return NotRun("the agent does not report a version of Rostra")
     runs = facts.api.version
-    return [Problem(f"the agent runs {runs}, but {facts.version} is installed")] if runs != facts.version else []
+    if runs != facts.version:
+        return [Problem(f"the agent runs {runs}, but {facts.version} is installed")]
+    if facts.build and facts.api.build not in ("", facts.build):
+        return [Problem(f"the agent runs build {facts.api.build} of {runs}, but build {facts.build} is installed")]
+    return []
 
 
 def fast_path(facts: Facts) -> Verdict:

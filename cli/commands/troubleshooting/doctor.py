@@ -22,8 +22,9 @@ from rostra.cli.commands.shared.upgrade_preview import upcoming_changes
 from rostra.cli.commands.troubleshooting.virtual_ips import address_collisions
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
 from rostra.cli.errors import Failed
-from rostra.cli.output import warn
+from rostra.cli.output import say, warn
 from rostra.runtime.clients.client_settings import address_from
+from rostra.runtime.process import build
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.access.tokens import Tokens
@@ -83,6 +84,7 @@ def _examined(call: Call) -> int:
     results = [_result(one, is_ignored=one.name in ignored) for one in findings]
     shown = {
         "Node": config.node_name if config is not None else "",
+        **(build.BUNDLE.as_json() if build.BUNDLE else {}),
         **diagnosis.verdict(results),
         "Findings": [result.as_json() | {"Tested": one.holds} for one, result in zip(findings, results)],
     }
@@ -134,6 +136,8 @@ def _show(findings: list[Finding], results: list[Result]) -> None:
         diagnosis.show(
             SKIP, f"{'(servers)':<{width}}  these tests need reachable servers with a leader: {', '.join(waiting)}"
         )
+    if build.BUNDLE:
+        say("", build.BUNDLE.describe())
     diagnosis.show_verdict(results)
 
 
@@ -154,7 +158,7 @@ def _ask_agent(
         about = client.get(path("agent", "version"))
     except Failed as e:
         return AgentStatus(client.address, error=str(e), is_config_unknown=is_elsewhere), ()
-    api = AgentStatus(client.address, version=str(about.get("Rostra", "")))
+    api = AgentStatus(client.address, version=str(about.get("Rostra", "")), build=str(about.get("RostraBuild", "")))
     if is_elsewhere or (is_config_assumed and not _confirms_dns_settings(config, client)):
         api = api._replace(is_config_unknown=True)
     if isinstance(fast_path := about.get("HTTPFastPath"), dict):

@@ -152,6 +152,7 @@ CASES: list[tuple[str, str, dict[str, Any]]] = [
 "agent-answers", "process 10 is running but does not respond: timed out", {"api": AgentStatus("", error="timed out")},
 ),
     ("agent-version", "runs 0.1.0, but 0.2.0 is installed", {"api": api(version="0.1.0")}),
+    ("agent-version", "runs build 1-0a of 0.2.0, but build 2-0b is", {"api": api(build="1-0a"), "build": "2-0b"}),
     ("config-entries", "EnvoyExtensions", {"api": api(unapplied_fields=("EnvoyExtensions[0]: it has no effect",))}),
     ("migration", "c1 is silent", {"api": api(migration="following", migration_problems=("c1 is silent",))}),
     ("parts", "mesh CA", {"api": api(conditions=(("server s1, mesh CA: no key", "rotate it", True),))}),
