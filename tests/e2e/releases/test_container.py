@@ -91,7 +91,8 @@ def directory() -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def host_with_image(directory: Path) -> Iterator[Host]:
-    tree = root_tree(Path(os.environ.get("ROSTRA_LAB", REPO / "build/lab")))
+    # Like the default base, it has neither Python nor CAs.
+    tree = root_tree(Path(os.environ.get("ROSTRA_LAB", REPO / "build/lab")) / "image", "trixie", packages="apt")
     run("tar", "-C", str(tree), "-cf", f"{directory}/base.tar", ".")
     command = ["unshare", "--mount", "--net", "sh", "-ec", HOLDER]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
@@ -101,7 +102,7 @@ def host_with_image(directory: Path) -> Iterator[Host]:
         host.podman("import", f"{directory}/base.tar", "localhost/base")
         host.podman("import", *(f"--change=ENV {one}" for one in BUILDER), f"{directory}/base.tar", "localhost/builder")
         images = ["--build-arg=BASE=localhost/base", "--build-arg=BUILDER=localhost/builder"]
-        options = ["--isolation=chroot", "--layers=false", *images, *LIMITS, *BUILDER_VOLUMES]
+        options = ["--isolation=chroot", "--layers=false", "--build-arg=CLOUDS=aws", *images, *LIMITS, *BUILDER_VOLUMES]
         build = host.podman_command("build", *options, "--tag=rostra", str(REPO))
         build.remove("--net")  # the build downloads packages
         run(*build, timeout_s=900)
@@ -131,6 +132,11 @@ def test_image_runs_on_its_own_python(host: Host) -> None:
     (agent,) = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     assert Path(f"/proc/{agent}/comm").read_text() == "consul\n"
     assert str(Path(f"/proc/{agent}/exe").readlink()).endswith("/opt/rostra/bin/python")
+
+
+def test_image_has_cas_and_the_requested_sdk(host: Host) -> None:
+    host.podman(*RUN, "--rm", "rostra", "test", "-s", "/etc/ssl/certs/ca-certificates.crt")
+    host.podman(*RUN, "--rm", "rostra", "python", "-c", "import boto3")
 
 
 @pytest.mark.parametrize("words", ["--env=CONSUL_BIND_INTERFACE=eth0 rostra", "rostra agent -dev -bind=0.0.0.0"])
