@@ -123,6 +123,19 @@ def test_cluster_check_is_written_for_the_python_of_the_previous_package(root: P
     assert "find_obstacles" in {node.name for node in tree.body if isinstance(node, ast.FunctionDef)}
 
 
+@pytest.mark.parametrize(
+    ("installed", "status"), [("0.6.0+py3.11", 1), ("0.7.0~dev0+py3.11", 1), ("0.7.0+py3.11", 0), ("0.10.0-1", 0)]
+)
+def test_upgrade_of_a_running_host_is_refused_before_the_oldest_release(
+    root: Path, installed: str, status: int
+) -> None:
+    steps = (root / "DEBIAN/prerm").read_text()  # it does nothing without the argument `remove`
+    script = f"{steps}\nhas_running_units() {{ true; }}\nrefuse_old_release {installed}"
+    done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
+    assert done.returncode == status
+    assert (f"cannot be upgraded while it runs {installed}" in done.stderr) == bool(status)
+
+
 def test_package_has_units_manual_completion_and_a_configuration_that_stays(root: Path) -> None:
     for place in (
         "usr/share/bash-completion/completions/rostra",
