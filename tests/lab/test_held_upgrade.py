@@ -67,6 +67,19 @@ def connections(ansible: Ansible) -> Iterator[list[socket.socket]]:
         connection.close()
 
 
+def test_unsupported_node_stops_the_upgrade_before_any_restart(ansible: Ansible) -> None:
+    server = ansible.lab.hosts["s1"]
+    before = packaged.main_pid(server, "rostra")
+    write_files(server.directory / "root", {"usr/local/sbin/rostra": OLD_MEMBERS})
+    try:
+        refused = ansible.play("upgrade", "-e", f"rostra_wheelhouse={built('wheelhouse', 'ENVOY=1')}")
+    finally:
+        server.said("rm", "/usr/local/sbin/rostra")
+
+    assert "The node c1 runs 0.6.0." in refused.stdout, refused.stdout + refused.stderr
+    assert packaged.main_pid(server, "rostra") == before
+
+
 def test_held_upgrade_is_rolled_back_and_then_finished_without_losing_a_connection(
     ansible: Ansible, connections: list[socket.socket]
 ) -> None:
@@ -87,12 +100,6 @@ def test_held_upgrade_is_rolled_back_and_then_finished_without_losing_a_connecti
     def running() -> tuple[str, int]:
         found = json.loads(server.said("rostra", "operator", "feature", "list", "-format=json", TOKEN))
         return found["Servers"][0]["Version"], found["Level"]
-
-    write_files(server.directory / "root", {"usr/local/sbin/rostra": OLD_MEMBERS})
-    refused = ansible.play("upgrade", "-e", f"rostra_wheelhouse={new}")
-    server.said("rm", "/usr/local/sbin/rostra")
-    assert "The node c1 runs 0.6.0." in refused.stdout, refused.stdout + refused.stderr
-    assert running() == (PREVIOUS_LEVEL_VERSION, HELD)
 
     upgrade(new, HELD)
     assert running() == (__version__, HELD)
