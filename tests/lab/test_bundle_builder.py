@@ -69,6 +69,16 @@ def test_failed_renewal_changes_no_lock(builder: Path, tmp_path: Path) -> None:
     assert {file: file.read_text() for file in before} == before
 
 
+def test_renewal_does_not_go_back_to_an_older_library(builder: Path) -> None:
+    lock = builder / "locks/python-aarch64.json"
+    newer = [one | {"version": "99.0"} if one["name"] == "openssl" else one for one in json.loads(lock.read_text())]
+    lock.write_text(json.dumps(newer))
+
+    assert "has openssl 99.0, but the channel offers only" in refusal(builder, "locks.main()")
+    lock.unlink()
+    assert "renews" in execute(builder, "locks.main()").stderr
+
+
 @pytest.mark.parametrize(
     ("lock", "code"),
     [("python-x86_64.json", "interpreter.tree('x86_64')"), ("container.txt", "bundle.addon('container')")],
