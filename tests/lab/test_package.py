@@ -46,6 +46,12 @@ def there(host: hosts.Host) -> set[str]:
     return {*files, *accounts, *groups, *units, *host.call("pgrep", "-af", "rostra").stdout.splitlines()}
 
 
+def purge(host: hosts.Host) -> None:
+    """Purge the package, and wait for the transient unit that each stop of the agent starts."""
+    host.said("apt-get", "purge", "--yes", "rostra")
+    eventually("no transient unit is left", lambda: "run-" not in host.said("ls", "/run/systemd/transient"), 30, 0.5)
+
+
 def is_running(host: hosts.Host) -> bool:
     return host.call("systemctl", "is-active", *UNITS).stdout.split() == ["active", "active"]
 
@@ -71,7 +77,7 @@ def test_package_starts_nothing_keeps_data_on_upgrade_and_purges_cleanly(
     eventually("the service is there", lambda: "web" in host.call("rostra", "catalog", "services", TOKEN).stdout, 20)
     assert host.said("tail", "-1", "/etc/rostra.d/site.hcl") == "# of this host\n"
 
-    host.said("apt-get", "purge", "--yes", "rostra")
+    purge(host)
     assert there(host) == before
 
 
@@ -153,5 +159,5 @@ def test_role_installs_the_package_and_rolls_back_if_a_newer_one_does_not_start(
     assert version() == "9.9.12"
     assert is_running(host) is True
 
-    host.said("apt-get", "purge", "--yes", "rostra")
+    purge(host)
     assert there(host) == before
