@@ -216,6 +216,8 @@ async def _while_running(generation: Generation, work: Coroutine[Any, Any, objec
 async def _first(*works: Coroutine[Any, Any, object]) -> None:
     """Run the coroutines until one returns or raises, and cancel the others."""
     tasks = [asyncio.create_task(work) for work in works]
+    for task in tasks:
+        task.add_done_callback(_drop_cancellation)
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -223,6 +225,12 @@ async def _first(*works: Coroutine[Any, Any, object]) -> None:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
     next(task for task in tasks if task in done).result()
+
+
+def _drop_cancellation(task: asyncio.Task[object]) -> None:
+    """Retrieve a task's CancelledError. Its traceback can lead back to the task through `asyncio.wait`: a cycle."""
+    with suppress(asyncio.CancelledError):
+        task.exception()
 
 
 def _resident_bytes(pid: int) -> int:
