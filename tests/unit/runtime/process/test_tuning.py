@@ -95,6 +95,7 @@ async def test_agent_starts_no_automatic_collection_which_might_scan_old_objects
         phases.append(phase)
 
     phases = []
+    gc.enable()  # a server that an earlier test ran in this process has turned it off
     task = asyncio.create_task(tuning.collect_periodically())
     await asyncio.sleep(0)
     gc.callbacks.append(note)
