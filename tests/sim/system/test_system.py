@@ -18,12 +18,19 @@ def simulate(*arguments):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.seeds(*range(8))
+@pytest.mark.seeds(*range(3))
 def test_promises_hold(seed):
     assert simulate(f"--list={seed}") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.seeds(*range(3, 8))
+def test_promises_hold_for_further_seeds(seed):
+    assert simulate(f"--list={seed}") == 0
+
+
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_two_runs_of_a_seed_are_equal():
     assert simulate("--list=8", "--twice") == 0
