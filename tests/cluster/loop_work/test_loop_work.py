@@ -65,7 +65,8 @@ async def test_no_step_grows_with_the_data(meter, tmp_path):
         pytest.fail("\n".join(["The lines executed in one step grow with the data:", *report]), pytrace=False)
     if not SELECTED:
         growing = {name for functions in growth(meter, small, large).values() for name in functions}
-        assert not EXCEPTED.keys() - growing, "remove these from exceptions.py"
+        unneeded = sorted(EXCEPTED.keys() - growing)
+        assert not unneeded, f"remove these from exceptions.py: {unneeded}"
 
 
 async def test_an_unsliced_route_and_command_are_named(meter, tmp_path, monkeypatch):
