@@ -52,7 +52,8 @@ def meter(monkeypatch):
 
 async def test_no_step_grows_with_the_data(meter, tmp_path):
     small, large = await measure_all(meter, tmp_path / "first", SELECTED)
-    suspects = [case for case, functions in growth(meter, small, large).items() if set(functions) - EXCEPTED.keys()]
+    grown = growth(meter, small, large)
+    suspects = [case for case, functions in grown.items() if set(functions) - EXCEPTED.keys()]
     if suspects and not SELECTED:
         # Background work can fall into any case, and in an equal run into the same one. Growth with the data also
         # repeats if these cases run alone.
@@ -64,8 +65,8 @@ async def test_no_step_grows_with_the_data(meter, tmp_path):
     if report := describe_unexpected(meter, small, large):
         pytest.fail("\n".join(["The lines executed in one step grow with the data:", *report]), pytrace=False)
     if not SELECTED:
-        growing = {name for functions in growth(meter, small, large).values() for name in functions}
-        unneeded = sorted(EXCEPTED.keys() - growing)
+        # Only the first run counts: a case that runs alone lacks the data that earlier cases have added.
+        unneeded = sorted(EXCEPTED.keys() - {name for functions in grown.values() for name in functions})
         assert not unneeded, f"remove these from exceptions.py: {unneeded}"
 
 
