@@ -30,11 +30,15 @@ _OF_LISTENER = ("listener.", "http.upstream.", "tcp.upstream.")
 async def live_stats(directory: Path, feed: Feed | None) -> list[bytes]:
     """Return one page for each batch. Each also has the stats of the whole process. Raises Timeout."""
     closed = feed.configs.revocations.closed if feed else {}
-    proxies = [fed.compiled for proxy_id, fed in feed.all_proxies.items() if proxy_id not in closed] if feed else []
+    fed_proxies = [fed for proxy_id, fed in feed.all_proxies.items() if proxy_id not in closed] if feed else []
+    proxies = [fed.compiled for fed in fed_proxies if fed.compiled]
+    uncompiled_scopes = tuple(fed.scope for fed in fed_proxies if not fed.compiled)
     filters = []
-    if proxies and all(proxies):  # otherwise Envoy may serve a configuration of an earlier agent process
+    if proxies:
         listeners = json.loads(await ask_admin(directory, "listeners", format="json")).get("listener_statuses", ())
-        filters = await asyncio.to_thread(stats_filters, list(filter(None, proxies)), listeners)
+        # Such a listener is from an earlier agent process, so the names of its stats are unknown.
+        if not any(listener["name"].startswith(uncompiled_scopes) for listener in listeners):
+            filters = await asyncio.to_thread(stats_filters, proxies, listeners)
     if not filters or not all(map(_fits, filters)):
         return [await ask_admin(directory, _PAGE)]
     return [await ask_admin(directory, _PAGE, filter=pattern) for pattern in filters]
