@@ -62,6 +62,7 @@ class SecuredCluster:
             "acl": {"enabled": True, "default_policy": "deny", "tokens": tokens},
             "performance": {"raft_multiplier": 5},  # fewer heartbeats, and no election on a busy machine
             "proxy": {"ledger_mb": FLOW_LOG_MIB},
+            "offline_start": {"max_age": "10m"},  # by default, the watch of each new DNS name stays open for a week
             "connect": {"ca_config": {"leaf_cert_ttl": "1h"}},
         }
 
