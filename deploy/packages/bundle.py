@@ -33,10 +33,12 @@ ADDONS = ("envoy", "aws", "azure", "gce", "container")
 REVISION = build_cache.HERE / "locks/revision"
 #: Envoy's wheel is tagged for a newer glibc than its binary needs.
 _ENVOY_TAG, _ENVOY_GLIBC = "2.31", "2.30"
-#: Valid for sh and for Python. It sets no variable, because script checks would inherit it.
+#: Unlike dash, bash passes on variables with names such as `spring.profile`. With -p, it reads no startup file.
+_SHELL = "#!/bin/bash -p"
+#: Valid for the shell and for Python. It sets no variable, because script checks would inherit it.
 _LAUNCHER = """\
 ''':'
-exec "$(dirname -- "$(readlink -f -- "$0")")/python" "$0" "$@"
+exec "$(command -p dirname -- "$(command -p readlink -f -- "$0")")/python" "$0" "$@"
 '''
 import sys
 
@@ -116,7 +118,7 @@ def _base(architecture: str) -> Path:
         site = root / f"lib/python{python}/site-packages"
         wheels.install_locked(wheels.BASE, site, python, _platform(architecture, interpreter.GLIBC))
         (site / "rostra-addons.pth").write_text("".join(f"../../../addons/{name}\n" for name in ADDONS))
-        (root / "bin/rostra").write_text(f"#!/bin/sh\n{_LAUNCHER}")
+        (root / "bin/rostra").write_text(f"{_SHELL}\n{_LAUNCHER}")
         (root / "bin/rostra").chmod(0o755)
         (directory / "glibc").write_text(elf.check(root, files_in(root), architecture, interpreter.GLIBC))
         _compile(root / "lib")

@@ -13,7 +13,7 @@ import pytest
 from tests.lab import hosts
 from tests.support.lab.builds import built, locked
 from tests.support.lab.collection import TREES
-from tests.support.processes import REPO
+from tests.support.processes import REPO, eventually
 
 pytestmark = [pytest.mark.lab, pytest.mark.long, pytest.mark.timeout(1800), pytest.mark.usefixtures("lab")]
 
@@ -158,6 +158,17 @@ def test_no_code_is_loaded_from_the_environment_or_the_working_directory(bundle:
 
     for program in ([str(tmp_path / "link")], [str(bundle / "bin/python"), "-m", "rostra.cli.main"]):
         assert hosts.run("env", f"--chdir={tmp_path}", *variables, *program, "version").startswith("Rostra v")
+
+
+def test_launcher_passes_on_variables_of_any_name_and_needs_no_path(bundle: Path) -> None:
+    launcher = "env", "--ignore-environment", "PATH=/nowhere", "spring.profile=a", str(bundle / "bin/rostra")
+    with subprocess.Popen([*launcher, "kv", "put", "key", "-"], stdin=subprocess.PIPE) as waiting:
+        try:
+            process = Path(f"/proc/{waiting.pid}")
+            eventually("Python runs", lambda: (process / "exe").resolve().is_relative_to(bundle), 30)
+            assert b"spring.profile=a" in (process / "environ").read_bytes().split(b"\0")
+        finally:
+            waiting.kill()  # it still waits for its input, so it has sent no request
 
 
 def test_nobody_can_create_the_files_that_openssl_reads(bundle: Path) -> None:
