@@ -142,6 +142,7 @@ CLOUDS :=
 BUILDER := $(BUILD_VENV)/bin/python deploy/packages
 ARCH_FLAGS := $(ARCH:%=--arch=%)
 ADDON_FLAGS := $(CLOUDS:%=--addon=%) $(if $(filter 1,$(ENVOY)),--addon=envoy)
+$(if $(filter-out 0 1,$(ENVOY)),$(error ENVOY=$(ENVOY) is not valid; use ENVOY=1 to include Envoy))
 
 wheelhouse: bundle-tools  ## Build the archives that hosts install from; ARCH="x86_64 aarch64" ENVOY=1 CLOUDS="aws azure gce"
 	@$(BUILDER)/wheelhouse.py build $(ARCH_FLAGS) $(ADDON_FLAGS)
