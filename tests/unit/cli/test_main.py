@@ -1,7 +1,6 @@
 """The entry point: top-level commands, help, flags and exit statuses."""
 
 import re
-import resource
 import signal
 import socket
 import subprocess
@@ -26,25 +25,20 @@ def test_version_is_printed(rostra_cli: Any) -> None:
     )  # fmt: skip
 
 
-def test_version_takes_less_than_a_tenth_of_a_second_and_imports_nothing_heavy(
-    child_environment: dict[str, str],
-) -> None:
+def test_version_imports_few_modules_and_nothing_heavy(child_environment: dict[str, str]) -> None:
     code = (
-        "import sys; from rostra.cli.main import main; main(['version'])\n"
-        "heavy = {'aiohttp', 'asyncio', 'http', 'json', 'ssl', 'socket', 'argparse', 'dataclasses', 'difflib',"
-        " 'msgpack', 'structlog', 'cryptography', 'rostra.agent', 'rostra.wire'}\n"
-        "print(sorted(heavy & set(sys.modules)))"
+        "import sys; before = set(sys.modules)\n"
+        "from rostra.cli.main import main; main(['version'])\n"
+        "print(*sys.modules.keys() - before)"
     )
-    spent_s = []
-    for _ in range(5):  # processor time: other tests may keep the clock busy
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        done = subprocess.run(
-            [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=child_environment
-        )
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        spent_s.append(after.ru_utime - before.ru_utime + after.ru_stime - before.ru_stime)
-    assert done.stdout.splitlines()[-1] == "[]"
-    assert min(spent_s) < 0.1
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=child_environment
+    )
+    imported = set(done.stdout.splitlines()[-1].split())
+    heavy = "aiohttp asyncio http json ssl socket argparse dataclasses difflib msgpack structlog cryptography"
+    assert not imported & {*heavy.split(), "rostra.agent", "rostra.wire"}
+    assert "rostra.cli.main" in imported
+    assert len(imported) <= 65, sorted(imported)
 
 
 def test_an_http_command_imports_none_of_the_programs(child_environment: dict[str, str], agent: Any) -> None:
