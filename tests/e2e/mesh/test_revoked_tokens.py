@@ -20,6 +20,7 @@ import pytest
 from rostra.agent.xds.program import find_envoy
 from rostra.connect import Service
 from tests.support.acl.grants import Grant, _numbers, acl_flag, rules
+from tests.support.mesh.connections import echoes_over_tls
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import ROSTRA, Agent, Ports, Processes, eventually, free_port, new_host
 from tests.support.traffic import ONE_THREAD, App, At, ask, caller, mesh_client, needs_envoy, over_tls, status, write
@@ -315,23 +316,16 @@ def test_a_native_service_closes_open_connections_after_a_deny_and_when_its_toke
         while data := await reader.read(1):
             writer.write(data)
 
-    def echoes(connection: Any) -> bool:
-        # After a failed write, Python may report the same error for another TLS socket of that thread (gh-148594).
-        with suppress(OSError), ThreadPoolExecutor(1) as thread:
-            thread.submit(connection.sendall, b"x").result()
-            return connection.recv(1) == b"x"
-        return False
-
     def call(at: At, source: str) -> Any:
         return mesh_client(agent, source).wrap_socket(socket.create_connection(at, 60))
 
     def with_streams(at: At) -> None:
         with call(at, "web") as web, call(at, "job") as job:
-            assert echoes(web) is True
-            assert echoes(job) is True
+            assert echoes_over_tls(web) is True
+            assert echoes_over_tls(job) is True
             write(agent, intentions("vault", web="deny", job="allow"))
-            eventually("the denied connection is closed", lambda: not echoes(web), 5, 0.1)
-            assert echoes(job)
+            eventually("the denied connection is closed", lambda: not echoes_over_tls(web), 5, 0.1)
+            assert echoes_over_tls(job)
 
     async def serve() -> None:
         async with await vault.start_server(echo, agent.host, 0) as server:

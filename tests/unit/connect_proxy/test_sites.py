@@ -1,15 +1,13 @@
 """The built-in proxy and the certificates of other sites, with real handshakes."""
 
-import socket
 import ssl
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 
 import pytest
 
 from rostra.agent.proxycfg.site_access import anchors_of, site_of
 from rostra.connect_proxy.snapshot import Rule
 from rostra.runtime.tls.anchors import pooled_anchors
+from tests.support.mesh.connections import echoes_over_tls
 from tests.support.mesh_certs import LeafPair, MeshCA, service_uri
 from tests.support.site_certs import (
     ANCHORS,
@@ -37,17 +35,9 @@ def dial(db, context: ssl.SSLContext, session: ssl.SSLSession | None = None) -> 
     return context.wrap_socket(db.connect("public"), session=session)
 
 
-def echoes(connection: socket.socket) -> bool:
-    # After a failed write, Python may report the same error for another TLS socket of that thread (gh-148594).
-    with suppress(OSError), ThreadPoolExecutor(1) as thread:
-        thread.submit(connection.sendall, b"ping").result()
-        return connection.recv(4) == b"ping"
-    return False
-
-
 def is_admitted(db, pair: LeafPair) -> bool:
     with dial(db, client_context(pair)) as connection:
-        return echoes(connection)
+        return echoes_over_tls(connection)
 
 
 def test_each_site_is_admitted_with_its_own_root(db):
@@ -63,14 +53,14 @@ def test_forged_identity_is_refused(db, uris):
 def test_session_is_not_resumed_after_its_root_is_withdrawn(db):
     context = client_context(PEER.leaf("web"))
     with dial(db, context) as first:
-        assert echoes(first)
+        assert echoes_over_tls(first)
         session = first.session
     with dial(db, context, session) as second:
-        assert echoes(second)
+        assert echoes_over_tls(second)
         assert second.session_reused
     db.change(site_anchors=pooled_anchors([OURS.cert_pem], {PEER.trust_domain: [MeshCA(PEER.trust_domain).cert_pem]}))
     with dial(db, context, session) as third:
-        assert not echoes(third)
+        assert not echoes_over_tls(third)
 
 
 @pytest.mark.parametrize(
@@ -87,13 +77,13 @@ def test_withdrawal_closes_only_that_peers_connections(db, change, logged):
         dial(db, client_context(THIRD.leaf("web"))) as thirds,
         dial(db, client_context(OURS.leaf("web"))) as ours,
     ):
-        assert echoes(peers)
-        assert echoes(thirds)
-        assert echoes(ours)
+        assert echoes_over_tls(peers)
+        assert echoes_over_tls(thirds)
+        assert echoes_over_tls(ours)
         db.change(**change)
-        assert echoes(peers) is False
-        assert echoes(thirds) is True
-        assert echoes(ours) is True
+        assert echoes_over_tls(peers) is False
+        assert echoes_over_tls(thirds) is True
+        assert echoes_over_tls(ours) is True
     assert "peer:p/web" in db.log
     assert logged in db.log
 
@@ -109,7 +99,7 @@ def test_dialled_identity_is_verified_with_its_own_roots_only(mesh, signer, name
     upstream = mesh.upstream("db", server.address(), identity=uri)
     client = mesh.proxy("web", upstreams=(upstream,), sites=SITES, site_anchors=ANCHORS)
     with client.connect("upstream:db") as connection:
-        assert echoes(connection) is is_accepted
+        assert echoes_over_tls(connection) is is_accepted
 
 
 @pytest.mark.parametrize("copied", [OURS, THIRD])
