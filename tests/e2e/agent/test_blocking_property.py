@@ -328,6 +328,7 @@ def sites(processes):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_changed_body_has_a_higher_index_and_wakes_a_blocking_query(sites):
     asyncio.get_running_loop().set_debug(False)  # it would take most of the time
     pair, peer = sites

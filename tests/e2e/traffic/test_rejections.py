@@ -190,6 +190,7 @@ def reject_every_type(site):
     )
 
 
+@pytest.mark.long
 def test_rejections_of_every_type_fail_no_other_call_through_reloads_and_restarts(site):
     with site.without_wrong_results():
         diagnostics = reject_every_type(site)

@@ -18,14 +18,14 @@ def simulate(*arguments):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.seeds(*range(3))
+@pytest.mark.seeds(0)
 def test_promises_hold(seed):
     assert simulate(f"--list={seed}") == 0
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.seeds(*range(3, 8))
+@pytest.mark.seeds(*range(1, 8))
 def test_promises_hold_for_further_seeds(seed):
     assert simulate(f"--list={seed}") == 0
 
@@ -44,7 +44,7 @@ def test_options_that_would_check_nothing_are_refused(arguments):
     assert simulate(*arguments.split()) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_every_route_can_succeed():
     assert simulate("--every-route") == 0
