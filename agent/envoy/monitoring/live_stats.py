@@ -36,7 +36,7 @@ async def live_stats(directory: Path, feed: Feed | None) -> list[bytes]:
     filters = []
     if proxies:
         listeners = json.loads(await ask_admin(directory, "listeners", format="json")).get("listener_statuses", ())
-        # Such a listener is from an earlier agent process, so the names of its stats are unknown.
+        # An uncompiled proxy has a listener only if an earlier agent process configured it. Its stats are then unknown.
         if not any(listener["name"].startswith(uncompiled_scopes) for listener in listeners):
             filters = await asyncio.to_thread(stats_filters, proxies, listeners)
     if not filters or not all(map(_fits, filters)):
