@@ -103,6 +103,9 @@ bench: venv  ## Compare with the consul on the PATH, or AGAINST=another rostra; 
 	@$(VENV)/bin/python -m bench.compare $(ROWS) $(if $(RUNS),--runs $(RUNS)) $(if $(DUR),--dur $(DUR)) \
 	  $(if $(WARM_UP),--warm-up $(WARM_UP)) $(if $(AGAINST),--against $(AGAINST))
 
+bench-wide: venv  ## Time every route, DNS lookup and command beside the consul on the PATH; ROWS="GLOB..." OPTIONS=--help
+	@$(VENV)/bin/python -m bench.wide $(foreach glob,$(ROWS),'$(glob)') $(OPTIONS)
+
 bench-sick: venv  ## Give one server each illness, beside the consul on the PATH; OPTIONS=--help
 	@$(VENV)/bin/python -m bench.sick_server $(OPTIONS)
 

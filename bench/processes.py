@@ -279,6 +279,16 @@ def cpu_s(pids: Iterable[int]) -> float:
     return total
 
 
+def is_running(pids: Iterable[int]) -> bool:
+    """Return whether a thread of these processes runs, waits for a core or waits for the disk."""
+    for pid in pids:
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with suppress(OSError), open(f"/proc/{pid}/task/{thread}/stat", "rb", buffering=0) as file:
+                if file.read(256).rpartition(b") ")[2].startswith((b"R", b"D")):
+                    return True
+    return False
+
+
 def eventually[T](what: str, within_s: float, look: Callable[[], T], *, every_s: float = 0.02) -> T:
     """Poll `look` and return its first true value. Exceptions count as false. Raises Failure on timeout.
 
@@ -359,6 +369,13 @@ def parser(doc: str | None) -> argparse.ArgumentParser:
     made.add_argument("--keep", action="store_true", help="leave logs and data behind")
     made.add_argument("--network", default="127.0.2.", help="the agents' addresses begin so (default 127.0.2.)")
     return made
+
+
+def positive(text: str) -> int:
+    """Convert an option that must be a whole number above 0."""
+    if not text.isdigit() or not int(text):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number above 0")
+    return int(text)
 
 
 def guarded(run: Callable[[], int], *, within_s: float) -> int:

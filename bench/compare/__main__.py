@@ -17,8 +17,8 @@ from bench.compare import programs, report, rows
 from bench.compare.alternate import Plan, measure
 from bench.compare.cluster import Place
 from bench.compare.row import Result, Row
-from bench.compare.side import Side
-from bench.processes import DNS, HTTP, ROSTRA, guarded
+from bench.compare.side import Side, networks
+from bench.processes import DNS, HTTP, ROSTRA, guarded, positive
 from tests.support.isolation import is_isolated, isolate
 
 _TIME_LIMIT_S = 6 * 3600
@@ -69,30 +69,22 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.compare", description=__doc__, epilog=f"Groups: {groups}.")
     parser.add_argument("rows", nargs="*", help="names of rows or groups, or patterns such as 'get-*' (default: all)")
     parser.add_argument("--list", action="store_true", help="list the rows and exit")
-    parser.add_argument("--runs", type=_positive, default=3, help="runs of each row on each side (default 3)")
-    parser.add_argument("--dur", type=_positive, default=2, help="seconds per run (default 2)")
-    parser.add_argument("--warm-up", type=_positive, default=1, help="seconds of load before a row's runs (default 1)")
-    parser.add_argument("--size", type=_positive, default=100, help="percentage of the large rows' data (default 100)")
+    parser.add_argument("--runs", type=positive, default=3, help="runs of each row on each side (default 3)")
+    parser.add_argument("--dur", type=positive, default=2, help="seconds per run (default 2)")
+    parser.add_argument("--warm-up", type=positive, default=1, help="seconds of load before a row's runs (default 1)")
+    parser.add_argument("--size", type=positive, default=100, help="percentage of the large rows' data (default 100)")
     parser.add_argument("--rostra", type=Path, default=ROSTRA, help="the rostra program to measure")
     other = parser.add_mutually_exclusive_group()
     other.add_argument("--against", type=Path, metavar="ROSTRA", help="compare with this rostra instead of Consul")
     other.add_argument("--alone", action="store_true", help="measure only Rostra")
-    parser.add_argument("--hold", type=_positive, metavar="SECONDS", help="then keep the loaded clusters running")
+    parser.add_argument("--hold", type=positive, metavar="SECONDS", help="then keep the loaded clusters running")
     default = Path(__file__).resolve().parents[1] / "out"
     parser.add_argument("--out", type=Path, default=default, help="directory of the results (default bench/out)")
     return parser
 
 
-def _positive(text: str) -> int:
-    if not text.isdigit() or not int(text):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number above 0")
-    return int(text)
-
-
 def _sides(options: argparse.Namespace) -> list[Side]:
-    # The addresses depend on the PID, so that several invocations can run at once.
-    high, low = divmod(os.getpid() % (64 * 256), 256)
-    ours, theirs = (f"127.{first + high}.{low}." for first in (100, 164))
+    ours, theirs = networks()
     if options.against:
         return [Side("After", options.rostra.absolute(), ours), Side("Before", options.against.absolute(), theirs)]
     rostra = Side("Rostra", options.rostra.absolute(), ours)

@@ -1,5 +1,6 @@
 """One of the two programs that are compared, and the processes that it has running."""
 
+import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
@@ -67,6 +68,12 @@ class Side:
         if start not in self._started:
             self._started[start] = self.stack.enter_context(start(self))
         return self._started[start]
+
+
+def networks() -> tuple[str, str]:
+    """Return the start of each side's addresses. They depend on the PID, so that several benchmarks can run at once."""
+    high, low = divmod(os.getpid() % (64 * 256), 256)
+    return f"127.{100 + high}.{low}.", f"127.{164 + high}.{low}."
 
 
 #: Prepares a side for a row, and gives the function that measures one run.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.processes import eventually
+from bench.processes import eventually, is_running
 
 WARM_UP = 4
 SAMPLES = 40
@@ -60,9 +60,6 @@ class Counters:
 
     def _total_if_idle(self) -> Cost | None:
         total = self._total()
-        for path in self._files:
-            for thread in Path("/proc", path.name).glob("task/*/stat"):
-                state = thread.read_text().rpartition(") ")[2][0]
-                if state in "RD":
-                    return None
+        if is_running(int(path.name) for path in self._files):
+            return None
         return total if total == self._total() else None
