@@ -13,5 +13,6 @@ jobs/          programs that `watch`, `lock` and `exec` run
 
 Commands get their data from the agent over HTTP. A few also need code from `rostra.agent`, for example to print the
 agent's help, to run `validate`, or to parse the files of `services register`. They import that code inside functions,
-so that other commands do not load it. Only the table of watch types is imported at module level.
+so that other commands do not load it. Only the table of watch types is imported at module level. Likewise, subcommands
+that need the schemas of `rostra.mesh` have their own modules, which their table lists with `command.deferred`.
 """

@@ -20,8 +20,9 @@ from rostra.cli.errors import Failed
 from rostra.cli.output import joined, note, tabbed, warn
 from rostra.runtime.clients.client_settings import address_from, choose_token, tls_context
 from rostra.runtime.consul_version import is_called_consul
+from rostra.runtime.network.keepalive import KEEPALIVE_OPTIONS
 from rostra.runtime.parsing.inputs import InputError, clean_secret
-from rostra.wire.values.address import split_host_port
+from rostra.wire.values.address import is_address, split_host_port
 
 _DEFAULT_ADDRESS = "127.0.0.1:8500"
 _TIMEOUT_S = 70.0
@@ -452,15 +453,26 @@ class _TcpConnection(HTTPConnection):
     """A connection whose timeout also applies to the name lookup, on which a lock's renewal may depend."""
 
     def connect(self) -> None:
-        if self.host == "127.0.0.1":  # the default; most commands start faster without the import
-            super().connect()
-            return
-        from rostra.runtime.network import names
-        from rostra.runtime.network.keepalive import KEEPALIVE_OPTIONS
+        if is_address(self.host):
+            self.sock = _connect_to_address(self.host, self.port, self.timeout)
+        else:
+            from rostra.runtime.network import names
 
-        self.sock = names.connect(self.host, self.port, self.timeout)
+            self.sock = names.connect(self.host, self.port, self.timeout)
         for option in (*KEEPALIVE_OPTIONS, (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)):
             self.sock.setsockopt(*option)
+
+
+def _connect_to_address(host: str, port: int, timeout_s: float | None) -> socket.socket:
+    """Connect to an IP address. `socket.create_connection` would import the IDNA codec, and call the resolver."""
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    try:
+        sock.settimeout(timeout_s)
+        sock.connect((host, port))
+    except BaseException:
+        sock.close()
+        raise
+    return sock
 
 
 class _UnixConnection(HTTPConnection):

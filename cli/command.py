@@ -2,7 +2,7 @@
 
 The module of each top-level command declares `COMMANDS`, a map from subcommand words ("" for none) to a `Command`.
 `cli/main.py` finds the command, parses its flags into a `Call` and runs it. Every command loads this module, so it must
-not import anything slow.
+not import anything slow. Subcommands that need slow imports are declared in another module, and listed with `deferred`.
 """
 
 import os
@@ -144,6 +144,17 @@ class Command(NamedTuple):
         http = {"": (), "agent": AGENT_FLAGS, "server": AGENT_FLAGS + SERVER_FLAGS}[self.http_flags]
         own = {flag.name for flag in self.flags}
         return (*self.flags, *(flag for flag in http if flag.name not in own))
+
+
+#: A function that imports further subcommands, and returns them by name.
+Loader = Callable[[], Mapping[str, Command]]
+#: The type of a `COMMANDS` that has deferred subcommands.
+CommandTable = dict[str, Command | Loader]
+
+
+def deferred(load: Loader, *names: str) -> CommandTable:
+    """Return the table entries of the subcommands that `load` imports. The other subcommands start without them."""
+    return dict.fromkeys(names, load)
 
 
 def always(_first: str) -> bool:

@@ -3,12 +3,15 @@
 import os
 from typing import NamedTuple
 
+from rostra.acl.intention import ANY, Origin
+from rostra.cli.api import Client, path
 from rostra.cli.command import Call, Flag
-from rostra.cli.entry_denies import OWNER, Entries, Setting, keep_denies, owner_of
+from rostra.cli.entry_denies import Entries, Setting, has_protections, keep_denies, owner_of
 from rostra.cli.entry_files import Files, no_entries
 from rostra.cli.errors import Failed, UsageError
+from rostra.cli.intention_owners import OWNER, marked_by
 from rostra.cli.output import warn
-from rostra.mesh.entries import EntryKey, title
+from rostra.mesh.entries import INTENTIONS, EntryKey, title
 from rostra.mesh.fields import Json
 from rostra.wire.values.shell import shell_words
 from rostra.wire.values.text import some_of
@@ -49,6 +52,15 @@ def owner_for(call: Call) -> str:
     """Return the owner that a command writes as, or ""."""
     is_directory = len(call.args) == 1 and os.path.isdir(call.args[0])
     return call["owner"] or (os.path.basename(os.path.abspath(call.args[0])) if is_directory else "")
+
+
+def setting_of(client: Client, owner: str, entries: Entries) -> Setting:
+    """Ask the cluster for what `config apply` needs to judge the denies among its `entries`."""
+    if not has_protections(entries):
+        return Setting()
+    default = client.request("GET", path("config", INTENTIONS, ANY)).headers.get("X-Rostra-Default-Intention")
+    datacenters = client.find(path("catalog", "datacenters")) or []
+    return Setting(default != "deny", {name: Origin(name) for name in datacenters[1:]}, marked_by(client, owner))
 
 
 def applied(call: Call, files: Files, present: Entries, setting: Setting, *, as_any_owner: bool = False) -> Outcome:

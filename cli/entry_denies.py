@@ -13,14 +13,13 @@ from typing import NamedTuple
 
 from rostra.acl.intention import ANY, Origin, precedence, qualified
 from rostra.acl.permission import HttpIntention
+from rostra.cli.intention_owners import OWNER
 from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.intentions import providers_of
 from rostra.mesh.plan import Policy, plan
 from rostra.wire.values.shell import shell_words
 
-#: The `Meta` key that names an entry's owner.
-OWNER = "rostra-owner"
 _RECORD = "rostra-denies"
 _RECORD_KEY = re.compile(rf"{_RECORD}(-[0-9]+)?")
 _META_KEYS_MAX = 64

@@ -99,6 +99,14 @@ def read_files(names: Sequence[str], stored: Callable[[Json], Json | None] = lam
     return found
 
 
+def read_single(names: list[str], stored: Callable[[Json], Json | None]) -> Json:
+    """Read exactly one entry, like `read_files`. Raises UsageError or Failed."""
+    entries = list(read_files(names, stored).entries.values())
+    if len(entries) != 1:
+        raise UsageError("this command takes one file; use `rostra config apply` for several")
+    return entries[0]
+
+
 def in_cluster(call: Call) -> Callable[[Json], Json | None]:
     """Return a function that reads the cluster's version of an entry, for `read_files`."""
 

@@ -5,13 +5,12 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from rostra.acl.intention import ANY, Origin, qualified
-from rostra.cli.api import ApiError, Client, path
-from rostra.cli.entry_denies import OWNER, Entries, Setting, has_protections
+from rostra.acl.intention import qualified
+from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.output import warn
-from rostra.mesh.entries import INTENTIONS
-from rostra.mesh.fields import Json
-from rostra.mesh.kinds.intentions import intentions_of
+
+#: The `Meta` key that names an entry's owner.
+OWNER = "rostra-owner"
 
 Row = Mapping[str, Any]
 
@@ -30,23 +29,18 @@ def marked_owner(intention: Row) -> str:
 
 def owners(client: Client, intentions: Iterable[Row]) -> list[str]:
     """Return the owner of each intention, or ""."""
-    entries = _listed(client, "config", INTENTIONS)
+    entries = _listed(client, "config", "service-intentions")
     of_destination = {entry["Name"].lower(): (entry.get("Meta") or {}).get(OWNER, "") for entry in entries}
     return [marked_owner(one) or of_destination.get(one["DestinationName"].lower(), "") for one in intentions]
 
 
-def setting_of(client: Client, owner: str, entries: Entries) -> Setting:
-    """Ask the cluster for what `config apply` needs to judge the denies among its `entries`."""
-    if not has_protections(entries):
-        return Setting()
-    default = client.request("GET", path("config", INTENTIONS, ANY)).headers.get("X-Rostra-Default-Intention")
-    datacenters = client.find(path("catalog", "datacenters")) or []
-    marked = {
+def marked_by(client: Client, owner: str) -> set[tuple[str, str]]:
+    """Return the source and the lower-case destination of each intention that is marked with this owner."""
+    return {
         (qualified(one.get("SourcePeer") or "", one["SourceName"]), one["DestinationName"].lower())
         for one in _listed(client, "connect", "intentions")
         if owner and marked_owner(one) == owner
     }
-    return Setting(default != "deny", {name: Origin(name) for name in datacenters[1:]}, marked)
 
 
 def warn_of_owner(client: Client, intention: Row) -> None:
@@ -58,6 +52,8 @@ def warn_of_owner(client: Client, intention: Row) -> None:
 
 def warn_of_marked_sources(client: Client, entries: Mapping[str, Json | None]) -> None:
     """Warn of each marked intention whose action changes. `entries` has the new entry of each destination, or None."""
+    from rostra.mesh.kinds.intentions import intentions_of
+
     if not entries:
         return
     actions = {

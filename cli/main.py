@@ -4,6 +4,8 @@
 stderr. The status is 1 for an error, 127 for an unknown command, 130 after Ctrl-C, and 141 if stdout's pipe was closed.
 """
 
+import atexit
+import gc
 import io
 import os
 import re
@@ -19,7 +21,7 @@ from rostra.runtime.parsing.inputs import InputError
 from rostra.runtime.process import core_dumps, signals
 
 if TYPE_CHECKING:
-    from rostra.cli.command import Command
+    from rostra.cli.command import Command, CommandTable
 
 #: The top-level commands and their summaries, under the headings of `rostra -h`.
 GROUPS = {
@@ -128,6 +130,7 @@ def main(argv: list[str] | None = None) -> int:
         open_standard_files()
         _insist_on_utf8()
         sys.unraisablehook = _report_unraisable
+        atexit.register(gc.freeze)  # otherwise Python scans all imported modules for garbage, just before it exits
         if len(sys.argv) > 1 and sys.argv[1] not in _KEEP_CORE_DUMPS:
             core_dumps.disable()
     words = sys.argv[1:] if argv is None else argv
@@ -223,7 +226,7 @@ def _sign_of_fips_mode() -> str:
 def _complete(is_wanted: bool) -> int:
     from rostra.cli.errors import Failed
 
-    completion = _module_of("completion")
+    completion = module_of("completion")
     try:
         completion.install() if is_wanted else completion.uninstall()
     except Failed as e:
@@ -231,7 +234,8 @@ def _complete(is_wanted: bool) -> int:
     return 0
 
 
-def _module_of(noun: str) -> ModuleType:
+def module_of(noun: str) -> ModuleType:
+    """Import and return the module of a top-level command."""
     import importlib
 
     package = next(_PACKAGES[heading] for heading, nouns in GROUPS.items() if noun in nouns)
@@ -239,9 +243,15 @@ def _module_of(noun: str) -> ModuleType:
 
 
 def commands_of(noun: str) -> dict[str, Command]:
-    """Return the subcommands of a top-level command, by the words that follow it."""
-    commands: dict[str, Command] = _module_of(noun).COMMANDS
-    return commands
+    """Import and return all subcommands of a top-level command, by the words that follow it."""
+    return {name: load_command(noun, name) for name in module_of(noun).COMMANDS}
+
+
+def load_command(noun: str, name: str) -> Command:
+    """Return one subcommand. If it is deferred, import it."""
+    commands: CommandTable = module_of(noun).COMMANDS
+    entry = commands[name]
+    return entry()[name] if callable(entry) else entry
 
 
 def _run_noun(noun: str, words: list[str]) -> int:
@@ -249,23 +259,22 @@ def _run_noun(noun: str, words: list[str]) -> int:
     from rostra.cli.errors import Failed, HelpWanted, UsageError
     from rostra.cli.scope import check_scope
 
-    module = _module_of(noun)
-    commands: dict[str, Command] = module.COMMANDS
+    commands: CommandTable = module_of(noun).COMMANDS
     name, rest = choose(commands, words)
     title = f"rostra {noun} {name}".rstrip()
     if name not in commands:
         if rest and rest[0] in ("-h", "-help", "--help"):
-            say(*_noun_overview(noun, name, module))
+            say(*_noun_overview(noun, name))
             return 0
         if not rest:
-            note(*_noun_overview(noun, name, module))
+            note(*_noun_overview(noun, name))
             return 1
         if rest[0].startswith("-"):
             return _fail(f"{title}: {_misplaced(rest[0], f'{title} SUBCOMMAND')}")
         known = {c.removeprefix(name).strip().split(" ")[0]: 0 for c in commands if c.startswith(name)}
         hint = did_you_mean(rest[0], known) or f"; there are {', '.join(known)}"
         return _fail(f"{title}: there is no subcommand {rest[0]!r}{hint}")
-    command = commands[name]
+    command = load_command(noun, name)
     try:
         if command.program:
             if any(word in ("-h", "-help", "--help") for word in rest):
@@ -329,8 +338,8 @@ def _overview() -> list[str]:
     return [*lines, "", "Run 'rostra COMMAND -h' for the options of a command and an example."]
 
 
-def _noun_overview(noun: str, name: str, module: ModuleType) -> list[str]:
-    commands = {c: command for c, command in module.COMMANDS.items() if c.startswith(name)}
+def _noun_overview(noun: str, name: str) -> list[str]:
+    commands = {c: command for c, command in commands_of(noun).items() if c.startswith(name)}
     width = max(map(len, commands))
     lines = [f"    {c:<{width}}    {command.summary}" for c, command in sorted(commands.items())]
     title = f"rostra {noun} {name}".rstrip()

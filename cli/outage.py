@@ -7,6 +7,12 @@ from rostra.cli.api import ApiError
 from rostra.cli.errors import Failed
 from rostra.cli.output import joined
 
+#: The advice of the commands that ask whether a call is allowed.
+CHECK_CALL_ADVICE = (
+    "without servers, `rostra mesh check SRC DST` on a host of SRC tests the call,"
+    " and `rostra recover report` on a host of DST lists the intentions that it applies"
+)
+
 
 @contextmanager
 def without_servers(advice: str) -> Iterator[None]:

@@ -3,10 +3,12 @@
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from rostra.mesh.fields import Json
 from rostra.wire.errors import BadRequest
+
+if TYPE_CHECKING:  # `rostra traffic` starts faster without the schema system
+    from rostra.mesh.fields import Json
 
 #: The upper bounds of Envoy's latency histogram buckets.
 BOUNDS_MS = (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 30_000, 60_000, 3_600_000)

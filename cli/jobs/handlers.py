@@ -23,9 +23,11 @@ from typing import Any
 from rostra.agent.definitions.watch import Watch, read_watch
 from rostra.cli.api import Client
 from rostra.cli.errors import Failed
+from rostra.cli.jobs.exec_protocol import EVENT
 from rostra.cli.jobs.follow import WatchUpdate, new_events, watch_updates
-from rostra.cli.jobs.program import by_shell, end_all, started
-from rostra.cli.jobs.remote_job import EVENT, run_job
+from rostra.cli.jobs.program import end_all, started
+from rostra.cli.jobs.remote_job import run_job
+from rostra.cli.jobs.shell import by_shell
 from rostra.cli.output import note
 from rostra.runtime.observability import log_queue
 from rostra.runtime.observability.tracebacks import describe

@@ -26,11 +26,6 @@ starting = threading.Lock()
 _groups: set[int] = set()
 
 
-def by_shell(line: str) -> list[str]:
-    """Return the argv that runs a command line with $SHELL, or /bin/sh."""
-    return [os.environ.get("SHELL") or "/bin/sh", "-c", line]
-
-
 @contextmanager
 def started(argv: Sequence[str], *, stdin: bytes = b"", env: Mapping[str, str] | None = None) -> Iterator[Program]:
     """Start a program, and kill it if it outlives the block. Raises OSError or ValueError if it cannot be started."""

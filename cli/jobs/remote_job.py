@@ -1,12 +1,4 @@
-"""Execution of one `rostra exec` or `consul exec` job on this node, with Consul's protocol over the KV store.
-
-    PREFIX/SESSION/job           written by the caller: {"Command" or "Args" or "Script", "Wait"}
-    PREFIX/SESSION/NODE/ack      the node has accepted the job
-    PREFIX/SESSION/NODE/out/N    its output, numbered in hex; an empty value is a heartbeat
-    PREFIX/SESSION/NODE/exit     its exit status
-
-The caller's session holds all these keys. When it is invalidated, they are deleted and the command is terminated.
-"""
+"""Execution of one `rostra exec` or `consul exec` job on this node, by the protocol in `exec_protocol.py`."""
 
 import binascii
 import json
@@ -19,10 +11,10 @@ from typing import Any
 
 from rostra.cli.api import ApiError, Client, key_path
 from rostra.cli.errors import Failed
-from rostra.cli.jobs.program import Program, by_shell, started, starting
+from rostra.cli.jobs.program import Program, started, starting
+from rostra.cli.jobs.shell import by_shell
 from rostra.wire.values.durations import SECOND
 
-EVENT = "_rexec"
 #: Output is sent in chunks of this size.
 _PIECE_BYTES = 32 << 10
 #: A smaller chunk is sent after this delay.

@@ -71,6 +71,7 @@ ALLOWED = {
         "runtime.parsing.inputs",
         "runtime.caches.limited_map",
         "runtime.observability.log_queue",
+        "runtime.network.keepalive",
         "runtime.network.redirects",
         "runtime.process.signals",
         "runtime.process.syscalls",

@@ -16,9 +16,8 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from rostra.cli.api import Json, path
-from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag
+from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, CommandTable, Flag, deferred
 from rostra.cli.commands.cluster.recovery_key import KEY_FLAG, read_key
-from rostra.cli.commands.cluster.snapshot_agent import run
 from rostra.cli.errors import Failed, UsageError, failing, failing_on_os_error
 from rostra.cli.output import as_json, columns, note, progress, say, warn, wide_columns
 from rostra.cli.stop_signals import unwinding_on_stop
@@ -394,7 +393,13 @@ def _size(value: object) -> int:
     return len(value) if isinstance(value, bytes) else 0
 
 
-COMMANDS = {
+def _agent_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.cluster import snapshot_agent
+
+    return snapshot_agent.COMMANDS
+
+
+COMMANDS: CommandTable = {
     "save": Command(
         "snapshot save [options] FILE",
         "Save a snapshot of the cluster's state",
@@ -482,21 +487,5 @@ Each line is {"Type": …, "Data": …}; the first is the SnapshotHeader. It nee
 value and stored credential: protect it like the file.""",
         example="rostra snapshot decode backup.snap",
     ),
-    "agent": Command(
-        "snapshot agent [options]",
-        "Save snapshots on a schedule",
-        run,
-        (
-            Flag("interval", "How often to save; 0 saves once and exits. Default: 1h.", "duration", 3600.0),
-            Flag("retain", "How many snapshots to keep; 0 keeps all. Default: 30.", "whole", 30),
-            Flag("local-path", "Directory for the snapshots. Default: the current directory.", default="."),
-            Flag("while-leading", "Save only if the server at this IP is the leader. Needs -interval=0.", default=""),
-        ),
-        http_flags="server",
-        text="""
-Each snapshot is verified as by `snapshot save`, and is named rostra-TIME.snap. Files with other names are never
-removed. A failed save is retried unless -interval=0. If a timer on every server runs it with -interval=0
--while-leading=IP, only the leader saves, so backups continue after the loss of a host.""",
-        example="rostra snapshot agent -local-path=/var/backups/rostra -interval=1h -retain=30",
-    ),
+    **deferred(_agent_commands, "agent"),
 }

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from rostra.cli.api import Client, path
-from rostra.cli.command import Call
+from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import flush, note, say
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
@@ -103,3 +103,24 @@ def _keep_saving(client: Client, directory: Path, interval_s: float, retain: int
             retry_s = backoff.next_s()
             note(f"Error saving snapshot, retrying in {retry_s:g} s: {e}")
             time.sleep(retry_s)
+
+
+COMMANDS = {
+    "agent": Command(
+        "snapshot agent [options]",
+        "Save snapshots on a schedule",
+        run,
+        (
+            Flag("interval", "How often to save; 0 saves once and exits. Default: 1h.", "duration", 3600.0),
+            Flag("retain", "How many snapshots to keep; 0 keeps all. Default: 30.", "whole", 30),
+            Flag("local-path", "Directory for the snapshots. Default: the current directory.", default="."),
+            Flag("while-leading", "Save only if the server at this IP is the leader. Needs -interval=0.", default=""),
+        ),
+        http_flags="server",
+        text="""
+Each snapshot is verified as by `snapshot save`, and is named rostra-TIME.snap. Files with other names are never
+removed. A failed save is retried unless -interval=0. If a timer on every server runs it with -interval=0
+-while-leading=IP, only the leader saves, so backups continue after the loss of a host.""",
+        example="rostra snapshot agent -local-path=/var/backups/rostra -interval=1h -retain=30",
+    ),
+}

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from rostra.cli.api import Client, Json, key_path, path
 from rostra.cli.api_types import KvEntry
 from rostra.cli.command import Call
-from rostra.cli.commands.service_mesh.config import apply_changes, entry_lines
+from rostra.cli.commands.service_mesh.config_files import apply_changes, entry_lines
 from rostra.cli.entry_files import decoded
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.kv_keys import read_keys

@@ -1,7 +1,7 @@
 """`rostra exec`: runs a command on many nodes at once and shows their output, with the protocol of `consul exec`.
 
 A user event notifies the nodes of the job. The job and its results are stored in the KV store (see
-`jobs/remote_job.py`).
+`jobs/exec_protocol.py`).
 """
 
 import binascii
@@ -13,8 +13,8 @@ import time
 from rostra.cli.api import key_path, path
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, failing
+from rostra.cli.jobs.exec_protocol import EVENT
 from rostra.cli.jobs.kept_session import TTL_S, WAIT_S, Session
-from rostra.cli.jobs.remote_job import EVENT
 from rostra.cli.output import block, flush, is_terminal, joined, note, progress, say
 from rostra.runtime.parsing.inputs import STDIN, read_bytes
 

@@ -21,7 +21,7 @@ from rostra.cli.jobs.kept_program import KeptProgram
 from rostra.cli.jobs.kept_session import TTL_S, WAIT_S, Session
 from rostra.cli.jobs.lock_monitor import NOT_HELD, UNCONFIRMED_S, Monitor, lost
 from rostra.cli.jobs.mutex import Lock, Semaphore, below, holders_in
-from rostra.cli.jobs.program import by_shell
+from rostra.cli.jobs.shell import by_shell
 from rostra.cli.kv_keys import explain_closed_lock
 from rostra.cli.output import flush, joined, note, say, wide_columns
 from rostra.runtime.consul_version import is_called_consul

@@ -1,14 +1,13 @@
 """`rostra watch`: prints the current data of a watch, or runs a program on each change."""
 
 import os
-import subprocess
 from contextlib import suppress
 
 from rostra.agent.definitions.watch import TYPES, read_watch
 from rostra.cli.command import ALWAYS_JSON, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.jobs.follow import WatchUpdate, key_changes, new_events, watch_updates
-from rostra.cli.jobs.program import by_shell
+from rostra.cli.jobs.shell import by_shell
 from rostra.cli.output import as_json, flush, note, say
 from rostra.runtime.parsing.flags import BOOLEANS
 
@@ -58,6 +57,8 @@ def _watch(call: Call) -> int:
 
 def _handle(argv: list[str], change: WatchUpdate) -> None:
     """Run the handler with our stdout and stderr. Raises Failed unless it exits with status 0."""
+    import subprocess
+
     flush()
     try:
         child = subprocess.Popen(argv, stdin=subprocess.PIPE, env={**os.environ, "CONSUL_INDEX": str(change.at_index)})

@@ -1,7 +1,6 @@
 """`rostra login`: obtains an ACL token with a JWT, or with an OIDC login in the browser."""
 
 import json
-import secrets
 import time
 from pathlib import Path
 
@@ -50,6 +49,7 @@ def _with_file(call: Call) -> str:
 
 def _with_browser(call: Call) -> str:
     """Log in with OIDC: serve the callback on this host until the identity provider redirects the browser to it."""
+    import secrets
     from http.server import BaseHTTPRequestHandler, HTTPServer
     from urllib.parse import parse_qs, urlsplit
 

@@ -1,11 +1,12 @@
 """`rostra connect`: the commands that manage the mesh CA, expose services and start proxies."""
 
+from collections.abc import Mapping
+
 from rostra.cli.api import Json, path
-from rostra.cli.command import Call, Command, Flag
-from rostra.cli.commands.service_mesh import envoy, mesh_ca, redirect
+from rostra.cli.command import Call, Command, CommandTable, Flag, deferred
+from rostra.cli.commands.service_mesh import mesh_ca
 from rostra.cli.commands.setup.agent import help_with_settings
 from rostra.cli.errors import Failed, UsageError, failing
-from rostra.cli.firewall import redirect_keeper
 from rostra.cli.output import say
 from rostra.runtime.consul_version import is_called_consul
 from rostra.wire.values.shell import shell_words
@@ -90,15 +91,28 @@ def _proxies(argv: list[str]) -> int:
     return supervisor.main(argv)
 
 
+def _envoy_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.service_mesh import envoy
+
+    return {"envoy": envoy.COMMAND}
+
+
+def _redirect_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.service_mesh import redirect
+    from rostra.cli.firewall import redirect_keeper
+
+    return {"keep-redirect": redirect_keeper.COMMAND, "redirect-traffic": redirect.COMMAND}
+
+
 _PROXIES = (
     "Run this host's proxies in their own process, so that restarting the agent closes no"
     " connection.\n"
     "  Start it before the agent."
 )
 
-COMMANDS = {
+COMMANDS: CommandTable = {
     **mesh_ca.COMMANDS,
-    "envoy": envoy.COMMAND,
+    **deferred(_envoy_commands, "envoy"),
     "expose": Command(
         "connect expose -ingress-gateway=NAME -service=NAME -port=PORT [options]",
         "Expose a mesh service through an ingress gateway",
@@ -125,8 +139,7 @@ COMMANDS = {
         " the service. An existing deny intention is replaced; one with L7 permissions is kept.",
         example="rostra connect expose -ingress-gateway=ingress -service=web -port=8080",
     ),
-    "keep-redirect": redirect_keeper.COMMAND,
-    "redirect-traffic": redirect.COMMAND,
+    **deferred(_redirect_commands, "keep-redirect", "redirect-traffic"),
     "proxies": Command(
         "connect proxies [options]",
         "Run this host's proxies independently of its agent",

@@ -13,12 +13,11 @@ from typing import Any
 
 from rostra.acl.intention import LOCAL_DENY, is_local_deny, qualified, split_source
 from rostra.cli.api import ApiError, Client, path
-from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands.service_mesh import intention_check, mesh_flows
+from rostra.cli.command import FORMAT, Call, Command, CommandTable, Flag, deferred
 from rostra.cli.commands.shared import host_denies, versions
 from rostra.cli.errors import Failed, failing
 from rostra.cli.intention_owners import owners, warn_of_owner
-from rostra.cli.outage import without_servers
+from rostra.cli.outage import CHECK_CALL_ADVICE, without_servers
 from rostra.cli.output import columns, note, paint, say, warn
 from rostra.runtime.parsing.inputs import InputError, parse_json, read_text
 
@@ -115,7 +114,7 @@ def _check(call: Call) -> int:
         raise Failed("Error: command requires exactly two arguments: src and dst", 2)
     query = {"source": call.args[0], "destination": call.args[1], "source-type": "consul"}
     blocked = host_denies.blocked(call, *call.args)
-    with failing("Error checking the connection", 2), without_servers(intention_check.WITHOUT_SERVERS):
+    with failing("Error checking the connection", 2), without_servers(CHECK_CALL_ADVICE):
         is_blocked = blocked and blocked.applies
         allowed = not is_blocked and call.client.get(path("connect", "intentions", "check"), query)["Allowed"]
     if blocked:
@@ -251,10 +250,22 @@ def _rfc850(text: str) -> str:
         return text
 
 
-COMMANDS = {
+def _check_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.service_mesh import intention_check
+
+    return intention_check.COMMANDS
+
+
+def _replay_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.service_mesh import intention_replay
+
+    return intention_replay.COMMANDS
+
+
+COMMANDS: CommandTable = {
     **host_denies.COMMANDS,
-    **intention_check.COMMANDS,
-    **mesh_flows.OF_INTENTION,
+    **deferred(_check_commands, "explain", "lint", "plan"),
+    **deferred(_replay_commands, "simulate", "suggest"),
     "create": Command(
         "intention create [options] SRC DST | -file FILE...",
         "Create intentions",

@@ -11,7 +11,7 @@ from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared import host_denies
 from rostra.cli.commands.shared.intention_context import DECIDING_KINDS, default_allows, federated_origins
-from rostra.cli.entry_changes import OWNERSHIP, applied, owner_for
+from rostra.cli.entry_changes import OWNERSHIP, applied, owner_for, setting_of
 from rostra.cli.entry_denies import Entries, Setting
 from rostra.cli.entry_files import (
     Files,
@@ -24,9 +24,8 @@ from rostra.cli.entry_files import (
 )
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.findings import NOTE, Finding, report
-from rostra.cli.intention_owners import setting_of
 from rostra.cli.jwt_check import Judgement, judge
-from rostra.cli.outage import without_servers
+from rostra.cli.outage import CHECK_CALL_ADVICE, without_servers
 from rostra.cli.output import note, paint, say, warn
 from rostra.mesh.entries import GLOBAL, INTENTIONS, key_of, title
 from rostra.mesh.explain import explain_call
@@ -37,11 +36,6 @@ from rostra.mesh.lint import HARMLESS, ONLY_TCP, remarks, remarks_among
 from rostra.mesh.plan import Policy, plan
 from rostra.mesh.stricter_results import stricter_results
 from rostra.runtime.parsing.inputs import read_secret
-
-WITHOUT_SERVERS = (
-    "without servers, `rostra mesh check SRC DST` on a host of SRC tests the call,"
-    " and `rostra recover report` on a host of DST lists the intentions that it applies"
-)
 
 _STRICTER = "stricter"
 
@@ -57,7 +51,7 @@ def _explain(call: Call) -> int:
             winner = f"{blocked.rules} (host deny)"
             return _show(call, False, {"Winner": winner, "Because": [blocked.reason], "Change": blocked.remedy})
         note(f"Note: {blocked.reason}")
-    with failing("Error explaining the call", 2), without_servers(WITHOUT_SERVERS):
+    with failing("Error explaining the call", 2), without_servers(CHECK_CALL_ADVICE):
         keys = [(INTENTIONS, destination), (INTENTIONS, ANY), ("service-defaults", destination), GLOBAL]
         entries = {key_of(one): decoded(one) for key in keys if (one := call.client.find(path("config", *key)))}
         matched = call.client.get(path("connect", "intentions", "match"), {"by": "destination", "name": destination})

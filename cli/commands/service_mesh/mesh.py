@@ -7,7 +7,7 @@ The command reads the state of each step from the agent, and then sends real tra
 import json
 import re
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -17,8 +17,8 @@ from typing import NamedTuple
 from rostra.acl.intention import split_source
 from rostra.cli import diagnosis
 from rostra.cli.api import ApiError, Json, path
-from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands.service_mesh import mesh_flows, mesh_sites, mesh_wait
+from rostra.cli.command import FORMAT, Call, Command, CommandTable, Flag, deferred
+from rostra.cli.commands.service_mesh import mesh_sites
 from rostra.cli.commands.service_mesh.proxy import of_envoy, proxies_of
 from rostra.cli.commands.shared import host_denies
 from rostra.cli.commands.shared.local_agent import CONFIG_DIR_FLAG, with_own_token
@@ -689,9 +689,21 @@ def _instances(call: Call, services: Iterable[str]) -> int:
     return total
 
 
-COMMANDS = {
-    **mesh_flows.OF_MESH,
-    **mesh_wait.COMMANDS,
+def _flow_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.service_mesh import mesh_flows
+
+    return mesh_flows.COMMANDS
+
+
+def _wait_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.service_mesh import mesh_wait
+
+    return mesh_wait.COMMANDS
+
+
+COMMANDS: CommandTable = {
+    **deferred(_flow_commands, "stat", "top", "edges", "routes", "tap"),
+    **deferred(_wait_commands, "wait"),
     "check": Command(
         "mesh check [options] SERVICE [UPSTREAM]",
         "Test the path from a service or gateway to its upstreams",

@@ -1,9 +1,8 @@
-"""`rostra mesh stat|top|edges|routes|tap` and `rostra intention simulate|suggest`.
+"""`rostra mesh stat|top|edges|routes|tap`.
 
 These commands report from the flow log, the record of the traffic that proxies have seen between services.
 """
 
-import os
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -11,20 +10,13 @@ from typing import Any
 from urllib.parse import quote
 
 from rostra.acl.intention import split_source
-from rostra.cli.api import path
+from rostra.cli.api import Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands.shared.intention_context import default_allows, federated_origins
-from rostra.cli.entry_files import in_cluster, read_cluster, read_files
-from rostra.cli.errors import Failed, UsageError, failing_on_os_error
 from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say, warn
 from rostra.cli.times import api_time, period
-from rostra.mesh import replay
-from rostra.mesh.entries import GLOBAL, INTENTIONS, decode, lines, show
-from rostra.mesh.fields import Json
-from rostra.mesh.flows import OTHERS, UNKNOWN
-from rostra.mesh.plan import Policy
+from rostra.mesh.flows import OTHERS
 
-_FLOWS = path("connect", "flows")
+FLOWS_PATH = path("connect", "flows")
 _EVERY_S = 2.0
 _TOP_ROWS = 20
 
@@ -104,10 +96,10 @@ def _show(name: str, call: Call) -> None:
             elif call["explain"]:
                 say(joined(line for row in rows for line in _explained(row, by, answer)))
             else:
-                say(_table([*headings, *("CLIENT_ID", "SERVER_ID") * bool(is_wide)], rows))
+                say(flow_table([*headings, *("CLIENT_ID", "SERVER_ID") * bool(is_wide)], rows))
                 if limits := sorted({limit for row in rows for limit in row.get("LimitedBy", ())}):
                     note(f"Some calls reached a limit: {', '.join(limits)}. Use -explain to see which.")
-        warn(*_gaps(answer))
+        warn(*gaps_of(answer))
         if not call["follow"]:
             return
         flush()
@@ -130,7 +122,7 @@ def _tap(call: Call) -> None:
             ends = f"{row['Source']} -> {'.'.join(filter(None, (row['Subset'], row['Destination'])))}"
             line = f"{row['Time'][11:19]} {row['Node']} {'in ' if row['Decision'] else 'out'} {ends} {what}"
             say(as_json(row, ensure_ascii=True) if call["format"] == "json" else f"{line} x{row['Requests']} {how}")
-        for gap in set(_gaps(answer)) - said:
+        for gap in set(gaps_of(answer)) - said:
             said.add(gap)
             warn(gap)
         if not call["follow"]:
@@ -148,10 +140,11 @@ def _ask(call: Call, **query: str) -> Json:
     query |= {key: name for key, name in names.items() if name} | {
         flag: "" for flag in ("denied", "local") if call[flag]
     }
-    return dict(call.client.get(_FLOWS, query))
+    return dict(call.client.get(FLOWS_PATH, query))
 
 
-def _gaps(answer: Json, *, with_clocks: bool = True) -> Iterator[str]:
+def gaps_of(answer: Json, *, with_clocks: bool = True) -> Iterator[str]:
+    """Yield a warning for each reason why flows may be missing from a response, or have wrong times."""
     if answer["Silent"]:
         why = "the agent is down, or has proxy.ledger_mb = 0"
         yield f"the flows of {', '.join(answer['Silent'])} are missing: {why}"
@@ -163,7 +156,7 @@ def _gaps(answer: Json, *, with_clocks: bool = True) -> Iterator[str]:
         yield f"the clock of {node} is {abs(skew_s):.0f} s {'ahead' if skew_s > 0 else 'behind'}; times are corrected"
 
 
-def _table(headings: list[str], rows: list[Json]) -> str:
+def flow_table(headings: list[str], rows: list[Json]) -> str:
     def cell(row: Json, heading: str) -> str:
         field, shown = _COLUMNS.get(heading, (heading if heading in row else heading.capitalize(), str))
         return (field in row and shown(row[field])) or "-"  # not every row has every field
@@ -216,78 +209,7 @@ def _explained(row: Json, by: str, answer: Json) -> Iterator[str]:
         yield f"  limited  by {', '.join(row['LimitedBy'])}; see `rostra proxy status`"
 
 
-# -- intentions -------------------------------------------------------------------------------------------------------
-
-
-def _simulate(call: Call) -> int:
-    names = [*call["f"], *call.args]
-    entries = read_files(names, in_cluster(call)).entries if names or not call["delete"] else {}
-    body = {"Write": [*map(show, entries.values())], "Delete": [f"{INTENTIONS}/{name}" for name in call["delete"]]}
-    reply = call.client.put(f"{_FLOWS}/simulate", body, {"since": call["since"]}, method="POST")
-    answer = call.client.decoded(reply)
-    changes = answer["Changes"]
-    if not call.print_if_json(answer):
-        if changes:
-            say(_table([*map(str.upper, replay.Change._fields), "REQUESTS", "LAST"], changes))
-        say(f"Of {answer['Flows']} flows in the last {call['since']}, {len(changes) or 'none'} would change")
-    if any(one["Becomes"] == replay.UNSURE for one in changes):
-        note("unknown: it depends on a header, a token or a part of the path that the flow log does not record")
-    gaps = list(_gaps(answer, with_clocks=False))
-    warn(*gaps)
-    if any(one["Was"] == "allowed" for one in changes):
-        return 2
-    if gaps:
-        return 3
-    return 0
-
-
-def _suggest(call: Call) -> None:
-    query = {"since": call["since"], "by": ",".join(replay.BY), "destination": call["service"]}
-    answer = call.client.get(_FLOWS, query)
-    rows = answer["Flows"]
-    gaps = list(_gaps(answer, with_clocks=False))
-    gaps += sorted(
-        {f"{row['Destination']} had too many flows to name all callers" for row in rows if row["Source"] == OTHERS}
-    )
-    if gaps and not call["force"]:
-        raise Failed(
-            joined([*gaps, "The suggestion could deny callers that you need. Use -force to generate it anyway."])
-        )
-    present, _ = read_cluster(call.client, (INTENTIONS, "service-defaults", GLOBAL[0]))
-    intentions = {name: entry for (kind, name), entry in present.items() if kind == INTENTIONS}
-    policy = Policy(present, default_allows(call.client), origins=federated_origins(call.client))
-    found = list(replay.suggest(rows, policy, intentions))
-    if not found:
-        raise Failed(f"no allowed traffic was counted in the last {call['since']}, so there is nothing to learn from")
-    if len(found) > 1 and not call["out"]:
-        raise UsageError(f"{len(found)} services were called: name one with -service, or a directory for all with -out")
-    note(f"Learned from flows since {min(row['First'] for row in rows)[:16]}Z: rarer callers would be denied")
-    for row in (row for row in rows if not row["Decision"] and row["Source"] != UNKNOWN):
-        gaps.append(f"{row['Source']} => {row['Destination']} is left out: only its source has counted it")
-    for entry in found:
-        gaps += [
-            f"{s['Name']} => {entry['Name']}: {s['Description']}"
-            for s in entry["Sources"][:-1]
-            if s["Description"].startswith(("RARE", "WIDE"))
-        ]
-        gaps += [f"{entry['Name']}: {lines(faults)}"] if (faults := decode(entry)[1]) else []
-        _write_entry(entry, call["out"])
-    warn(*dict.fromkeys(gaps))
-
-
-def _write_entry(entry: Json, directory: str) -> None:
-    text = as_json(entry, 2, ensure_ascii=True)
-    if not directory:
-        return say(text)
-    name = os.path.join(directory, f"intentions-{quote(entry['Name'], '')}.json")
-    with failing_on_os_error(name):
-        os.makedirs(directory, exist_ok=True)
-        with open(name, "w", encoding="utf-8") as file:
-            file.write(f"{text}\n")
-    return say(name)
-
-
-def _since(usual: str) -> Flag:
+def since_flag(usual: str) -> Flag:
     return Flag("since", f"How far back to look, up to 14d. Default: {usual}.", default=usual)
 
 
@@ -300,7 +222,7 @@ _WHICH = (
     FORMAT,
 )
 _OF_TABLES = (
-    _since("5m"),
+    since_flag("5m"),
     Flag("until", "End of the time range. Like -since, it is a duration before now, or a time such as 03:20."),
     Flag("by", "Comma-separated fields to group by: source, destination, site, subset, node, class, rule, time …"),
     Flag("explain", "Explain how each number was computed. Ignored with -format=json.", "switch"),
@@ -313,7 +235,7 @@ Denied requests are counted apart from errors, and do not lower the success rate
 CUT counts responses that ended early, and REPEATED counts requests that may have run more than once."""
 _TAP_LIMIT = "Each agent keeps only its latest calls, until it restarts. `rostra mesh edges` counts older ones too."
 
-OF_MESH = {
+COMMANDS = {
     name: Command(
         f"mesh {name} [SERVICE] [options]",
         summary,
@@ -326,38 +248,6 @@ OF_MESH = {
     )
     for name, summary, run, flags in (
         *((n, about[0], partial(_show, n), _OF_TABLES + (_WIDE,) * (n == "edges")) for n, about in _TABLES.items()),
-        ("tap", "Show recent calls, as each end saw them", partial(_tap), (_since("10s"), *_WHICH)),
+        ("tap", "Show recent calls, as each end saw them", partial(_tap), (since_flag("10s"), *_WHICH)),
     )
-}
-OF_INTENTION = {
-    "simulate": Command(
-        "intention simulate -f FILE|DIR [options]",
-        "Show which recorded flows a change of intentions would allow or deny",
-        _simulate,
-        (
-            Flag("f", "File with a configuration entry, or a directory of them. Repeatable.", "texts"),
-            Flag("delete", "Simulate deleting the intentions of this destination. Repeatable.", "texts"),
-            _since("14d"),
-            FORMAT,
-        ),
-        "agent",
-        "Exit status: 0 if no flow would be newly denied, 2 if some would or might be,\n"
-        "3 if no known flow would be denied but some flows are missing.",
-        max_args=None,
-        example="rostra intention simulate -f intentions/ -since 7d",
-    ),
-    "suggest": Command(
-        "intention suggest [options]",
-        "Generate narrow intentions that allow the recorded flows",
-        _suggest,
-        (
-            Flag("service", "Generate intentions only for this destination."),
-            Flag("out", "Directory for one file per destination. Required for several. Default: print a single entry."),
-            Flag("force", "Generate intentions even if some flows are missing.", "switch"),
-            _since("14d"),
-        ),
-        "agent",
-        "Writes nothing to the cluster. Review the files, then apply them with `rostra config apply`.",
-        example="rostra intention suggest -out learned/",
-    ),
 }

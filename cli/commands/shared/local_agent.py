@@ -1,14 +1,12 @@
 """Reach this host's agent through its files, which only root and the agent's user may read."""
 
 import os
-from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from rostra.cli.command import Call, Flag
 from rostra.cli.errors import Failed
 from rostra.runtime.clients.client_settings import address_from
-from rostra.wire.errors import RostraError
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.access.tokens import Tokens
@@ -93,8 +91,11 @@ def is_address_of(config: Config, url: str) -> bool:
 
 def load_tokens(config: Config) -> Tokens:
     """Load the agent's tokens from its configuration and data directory."""
+    from pathlib import Path
+
     from rostra.agent.cluster.access.tokens import Tokens
     from rostra.agent.cluster.membership.node_settings import keeps_tokens
+    from rostra.wire.errors import RostraError
 
     try:
         tokens = Tokens(Path(config.data_dir) if keeps_tokens(config) else None)

@@ -25,51 +25,6 @@ def test_version_is_printed(rostra_cli: Any) -> None:
     )  # fmt: skip
 
 
-def test_version_imports_few_modules_and_nothing_heavy(child_environment: dict[str, str]) -> None:
-    code = (
-        "import sys; before = set(sys.modules)\n"
-        "from rostra.cli.main import main; main(['version'])\n"
-        "print(*sys.modules.keys() - before)"
-    )
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=child_environment
-    )
-    imported = set(done.stdout.splitlines()[-1].split())
-    heavy = "aiohttp asyncio http json ssl socket argparse dataclasses difflib msgpack structlog cryptography"
-    assert not imported & {*heavy.split(), "rostra.agent", "rostra.wire"}
-    assert "rostra.cli.main" in imported
-    assert len(imported) <= 65, sorted(imported)
-
-
-def test_an_http_command_imports_none_of_the_programs(child_environment: dict[str, str], agent: Any) -> None:
-    agent.on("GET", "/v1/catalog/datacenters", ["dc1"])
-    code = (
-        "import sys; from rostra.cli.main import main\n"
-        f"main(['catalog', 'datacenters', '-http-addr={agent.address}'])\n"
-        "print(sorted(m for m in sys.modules if m.startswith(('rostra.', 'aiohttp')) and '.cli' not in m))"
-    )
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=child_environment
-    )
-    small = [
-        "rostra.runtime",
-        "rostra.runtime.consul_version",
-        "rostra.runtime.observability",
-        "rostra.runtime.observability.escape",
-        "rostra.runtime.parsing",
-        "rostra.runtime.parsing.flags",
-        "rostra.runtime.parsing.inputs",
-        "rostra.runtime.process",
-        "rostra.runtime.process.core_dumps",
-        "rostra.runtime.process.signals",
-        "rostra.runtime.process.syscalls",
-        "rostra.wire",
-        "rostra.wire.values",
-        "rostra.wire.values.address",
-    ]
-    assert done.stdout == f"dc1\n{small}\n"
-
-
 def test_without_words_the_overview_goes_to_stderr(rostra_cli: Any) -> None:
     done = rostra_cli()
     assert done.status == 127

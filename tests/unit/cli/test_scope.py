@@ -72,9 +72,8 @@ OTHER_LIMITS = [
 
 @pytest.mark.parametrize(("name", "flag"), [*selectors(), *OTHER_LIMITS])
 def test_empty_selector_is_refused_before_the_command_runs(name, flag, capsys, monkeypatch):
-    noun, _, words = name.partition(" ")
     ran: list[Any] = []
-    monkeypatch.setitem(commands_of(noun), words, COMMANDS[name]._replace(run=ran.append))
+    monkeypatch.setattr("rostra.cli.main.load_command", lambda *_: COMMANDS[name]._replace(run=ran.append))
 
     assert main([*name.split(), f"-{flag}="]) == 1
     assert f"-{flag} is empty" in capsys.readouterr().err
