@@ -6,8 +6,7 @@ from collections.abc import Mapping
 
 from rostra.cli.api import ApiError, key_path
 from rostra.cli.arguments import bytes_argument, json_argument, text_argument
-from rostra.cli.command import ALL_KEYS, ALWAYS_JSON, FORMAT, Call, Command, Flag, always
-from rostra.cli.commands.shared import versions
+from rostra.cli.command import ALL_KEYS, ALWAYS_JSON, FORMAT, Call, Command, CommandTable, Flag, always, deferred
 from rostra.cli.errors import Failed, failing
 from rostra.cli.kv_keys import delete_keys, explain_closed_lock, list_keys, read_keys, write_key
 from rostra.cli.output import is_terminal, joined, progress, say, say_raw, tabbed, tabbed_json, wide_columns
@@ -188,7 +187,14 @@ _BASE64 = Flag("base64", "Show or read the value in base64.", "switch")
 _CAS = Flag("cas", "Check-and-set: proceed only if the key still has the index given with -modify-index.", "switch")
 _RECURSE = Flag("recurse", "Treat the argument as a prefix, and include all keys that start with it.", "switch")
 
-COMMANDS = {
+
+def _version_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.shared import versions
+
+    return versions.OF_KV
+
+
+COMMANDS: CommandTable = {
     "get": Command(
         "kv get [options] [KEY_OR_PREFIX]",
         "Read or list keys",
@@ -260,5 +266,5 @@ COMMANDS = {
         text="DATA is the output of 'kv export' or /v1/kv/?recurse. Give it inline, as @FILE, or as - for stdin.",
         example="rostra kv import @app.json",
     ),
-    **versions.OF_KV,
+    **deferred(_version_commands, "history", "diff", "rollback", "purge"),
 }

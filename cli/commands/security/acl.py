@@ -1,15 +1,14 @@
 """`rostra acl`: manages policies, roles and tokens with Consul's flags, and explains a token's permissions."""
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 
 from rostra.cli.api import ApiError, Json, path
 from rostra.cli.arguments import text_argument
-from rostra.cli.command import FORMAT, Call, Command, Flag, always, unsupported
+from rostra.cli.command import FORMAT, Call, Command, CommandTable, Flag, always, deferred, unsupported
 from rostra.cli.commands.security import auth_method
 from rostra.cli.commands.security.templated_policies import read_templated_policies
-from rostra.cli.commands.shared import versions
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, columns, note, say, tabbed_json, warn
 from rostra.runtime.parsing.inputs import STDIN, clean_secret, read_secret, read_text
@@ -696,4 +695,15 @@ def _object_commands() -> dict[str, Command]:
     return found | {"token clone": clone}
 
 
-COMMANDS = _commands() | _object_commands() | auth_method.COMMANDS | versions.OF_POLICY
+def _version_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.shared import versions
+
+    return versions.OF_POLICY
+
+
+COMMANDS: CommandTable = {
+    **_commands(),
+    **_object_commands(),
+    **auth_method.COMMANDS,
+    **deferred(_version_commands, "policy history", "policy diff", "policy rollback", "policy purge"),
+}

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 
 from rostra.cli.api import path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, CommandTable, Flag, deferred
-from rostra.cli.commands.shared import versions
 from rostra.cli.commands.shared.entry_writes import CAS_FLAGS, cas_query, send_change
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import as_json, say
@@ -59,6 +58,12 @@ def _file_commands() -> Mapping[str, Command]:
     return config_files.COMMANDS
 
 
+def _version_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.shared import versions
+
+    return versions.OF_CONFIG
+
+
 _KIND = Flag("kind", "Kind of the entry; `rostra config schema` lists them.")
 _NAME = Flag("name", "Name of the entry.")
 
@@ -89,5 +94,5 @@ COMMANDS: CommandTable = {
         example="rostra config delete -kind=service-splitter -name=api",
     ),
     **deferred(_file_commands, "validate", "diff", "apply", "schema"),
-    **versions.OF_CONFIG,
+    **deferred(_version_commands, "history", "compare", "rollback", "purge"),
 }

@@ -14,7 +14,7 @@ from typing import Any
 from rostra.acl.intention import LOCAL_DENY, is_local_deny, qualified, split_source
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, CommandTable, Flag, deferred
-from rostra.cli.commands.shared import host_denies, versions
+from rostra.cli.commands.shared import host_denies
 from rostra.cli.errors import Failed, failing
 from rostra.cli.intention_owners import owners, warn_of_owner
 from rostra.cli.outage import CHECK_CALL_ADVICE, without_servers
@@ -262,6 +262,12 @@ def _replay_commands() -> Mapping[str, Command]:
     return intention_replay.COMMANDS
 
 
+def _version_commands() -> Mapping[str, Command]:
+    from rostra.cli.commands.shared import versions
+
+    return versions.OF_INTENTION
+
+
 COMMANDS: CommandTable = {
     **host_denies.COMMANDS,
     **deferred(_check_commands, "explain", "lint", "plan"),
@@ -348,5 +354,5 @@ COMMANDS: CommandTable = {
         http_flags="server",
         example="rostra intention list",
     ),
-    **versions.OF_INTENTION,
+    **deferred(_version_commands, "history", "diff", "rollback", "purge"),
 }
