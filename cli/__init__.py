@@ -15,4 +15,8 @@ Commands get their data from the agent over HTTP. A few also need code from `ros
 agent's help, to run `validate`, or to parse the files of `services register`. They import that code inside functions,
 so that other commands do not load it. Only the table of watch types is imported at module level. Likewise, subcommands
 that need the schemas of `rostra.mesh` have their own modules, which their table lists with `command.deferred`.
+
+The modules that ordinary commands load do not import `typing` at run time, because it takes a tenth of their time. They
+define `TYPE_CHECKING = False`, which type checkers treat like `typing.TYPE_CHECKING`, and use plain classes instead of
+`NamedTuple`.
 """

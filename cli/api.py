@@ -13,7 +13,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
-from typing import IO, Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 from rostra.cli.errors import Failed
@@ -24,11 +23,15 @@ from rostra.runtime.network.keepalive import KEEPALIVE_OPTIONS
 from rostra.runtime.parsing.inputs import InputError, clean_secret
 from rostra.wire.values.address import is_address, split_host_port
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import IO, Any
+
 _DEFAULT_ADDRESS = "127.0.0.1:8500"
 _TIMEOUT_S = 70.0
 #: A member of the headers that name missing and last known datacenters: name, age and reason.
-_DATACENTER_CONDITION = re.compile(r'([^\s,="]+)=(?:(\d+);reason=)?"((?:[^"\\]|\\.)*)"')
-_ESCAPE = re.compile(r"\\(.)")
+_DATACENTER_CONDITION = r'([^\s,="]+)=(?:(\d+);reason=)?"((?:[^"\\]|\\.)*)"'
+_ESCAPE = r"\\(.)"
 _ADDRESS_HINT = "-http-addr or CONSUL_HTTP_ADDR"
 _TOKEN_HINT = "give a token with -token or CONSUL_HTTP_TOKEN"  # noqa: S105
 #: The part of `X-Rostra-Warning` that names the secondaries which lack a write. `Client` prints it for every command.
@@ -36,14 +39,17 @@ _REPLICATION_WARNING = "X-Rostra-Replication-Warning"
 #: Size limit of a response that is read into memory.
 RESPONSE_BYTES_MAX = 1 << 30
 
-Query = Mapping[str, str | int | Sequence[str] | None]
-Json = dict[str, Any]
+type Query = Mapping[str, str | int | Sequence[str] | None]
+type Json = dict[str, Any]
 
 
-class HttpReply(NamedTuple):
-    status: int
-    headers: Mapping[str, str]
-    body: bytes
+class HttpReply:
+    """A whole response of the agent."""
+
+    def __init__(self, status: int, headers: Mapping[str, str], body: bytes) -> None:
+        self.status = status
+        self.headers = headers
+        self.body = body
 
     @property
     def text(self) -> str:
@@ -283,7 +289,8 @@ class Client:
         noted, self._noted_datacenters = self._noted_datacenters, set()
         stale = "X-Rostra-Stale-Datacenters"
         for header in ("X-Rostra-Missing-Datacenters", stale):
-            found = _DATACENTER_CONDITION.findall(response.getheader(header) or "")
+            members = response.getheader(header)
+            found = re.findall(_DATACENTER_CONDITION, members) if members else []
             if header == stale and not found and self.datacenter not in ("", "*"):
                 age_s = response.getheader("Age") if response.getheader("X-Consul-KnownLeader") == "false" else None
                 found = [(self.datacenter, age_s, "")] if age_s else []
@@ -291,7 +298,7 @@ class Client:
                 self._noted_datacenters.add((header, name))
                 if self.notes_datacenters and (header, name) not in noted:
                     state = f"is as last known {age_s} s ago" if age_s else "is missing"
-                    warn(f"datacenter {name} {state}" + (": " + _ESCAPE.sub(r"\1", reason) if reason else ""))
+                    warn(f"datacenter {name} {state}" + (": " + re.sub(_ESCAPE, r"\1", reason) if reason else ""))
 
     def _notice_replication(self, response: HTTPResponse) -> None:
         """Print the warning that a write has not reached a secondary, unless it repeats the previous one."""

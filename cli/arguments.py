@@ -1,9 +1,12 @@
 """Arguments that carry data, in Consul's three forms: `@FILE`, `-` for stdin, or the data itself."""
 
 import os
-from typing import Any
 
 from rostra.runtime.parsing import inputs
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 
 def bytes_argument(argument: str, bytes_max: int) -> bytes:

@@ -7,18 +7,20 @@ not import anything slow. Subcommands that need slow imports are declared in ano
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.cli.errors import Failed, HelpWanted, UsageError
 from rostra.cli.output import say, tabbed_json
 from rostra.runtime.consul_version import is_called_consul
 from rostra.runtime.parsing.flags import BOOLEANS, take_flags
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import Any
+
     from rostra.cli.api import Client
 
 
-class Flag(NamedTuple):
+class Flag:
     """The declaration of a command-line flag.
 
     `kind` is "switch", "choice" (a switch that is None if omitted), "text", "whole" (an integer ≥ 0), "duration" (in
@@ -26,12 +28,31 @@ class Flag(NamedTuple):
     `refusal` is set for a Consul flag that Rostra does not support, and gives the reason.
     """
 
-    name: str
-    help: str
-    kind: str = "text"
-    default: str | float | None = None
-    values: tuple[str, ...] = ()
-    refusal: str = ""
+    def __init__(
+        self,
+        name: str,
+        help: str,
+        kind: str = "text",
+        default: str | float | None = None,
+        values: tuple[str, ...] = (),
+        refusal: str = "",
+    ) -> None:
+        self.name = name
+        self.help = help
+        self.kind = kind
+        self.default = default
+        self.values = values
+        self.refusal = refusal
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Flag) and vars(self) == vars(other)
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+    def with_help(self, text: str) -> Flag:
+        """Return a copy of this flag with another help text."""
+        return Flag(self.name, text, self.kind, self.default, self.values, self.refusal)
 
 
 def unsupported(names: str, reason: str, kind: str = "text", *, accepts: str = "") -> tuple[Flag, ...]:
@@ -111,7 +132,7 @@ class Call:
 Run = Callable[[Call], int | None]
 
 
-class Command(NamedTuple):
+class Command:
     """A CLI command: its help, its flags and the function that runs it.
 
     `http_flags` is "agent", "server" (adds -datacenter and -stale) or "" for none. `max_args` is None if the command
@@ -125,19 +146,39 @@ class Command(NamedTuple):
       command's flags. `rtt a -b` names the node "-b".
     """
 
-    usage: str
-    summary: str
-    run: Run | None = None
-    flags: tuple[Flag, ...] = ()
-    http_flags: str = ""
-    text: str = ""
-    max_args: int | None = 0
-    program: Callable[[list[str]], int] | None = None  # takes its own flags: the agent, the server, the proxy
-    program_help: Callable[[], str] | None = None
-    example: str = ""
-    child_at: int | None = None
-    second_is_data: Callable[[str], bool] | None = None
-    second_is_name: bool = False
+    def __init__(
+        self,
+        usage: str,
+        summary: str,
+        run: Run | None = None,
+        flags: tuple[Flag, ...] = (),
+        http_flags: str = "",
+        text: str = "",
+        max_args: int | None = 0,
+        program: Callable[[list[str]], int] | None = None,
+        program_help: Callable[[], str] | None = None,
+        example: str = "",
+        child_at: int | None = None,
+        second_is_data: Callable[[str], bool] | None = None,
+        second_is_name: bool = False,
+    ) -> None:
+        self.usage = usage
+        self.summary = summary
+        self.run = run
+        self.flags = flags
+        self.http_flags = http_flags
+        self.text = text
+        self.max_args = max_args
+        self.program = program  # takes its own flags: the agent, the server, the proxy
+        self.program_help = program_help
+        self.example = example
+        self.child_at = child_at
+        self.second_is_data = second_is_data
+        self.second_is_name = second_is_name
+
+    def replace(self, **changes: Any) -> Command:
+        """Return a copy of this command with other values for some attributes."""
+        return Command(**(vars(self) | changes))
 
     @property
     def all_flags(self) -> tuple[Flag, ...]:

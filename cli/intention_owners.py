@@ -3,16 +3,19 @@
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any
 
 from rostra.acl.intention import qualified
 from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.output import warn
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
 #: The `Meta` key that names an entry's owner.
 OWNER = "rostra-owner"
 
-Row = Mapping[str, Any]
+type Row = Mapping[str, Any]
 
 
 def marked_owner(intention: Row) -> str:

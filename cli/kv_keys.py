@@ -11,8 +11,11 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from rostra.cli.api import ApiError, Client, key_path, path
-from rostra.cli.api_types import KvEntry
 from rostra.cli.errors import Failed
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from rostra.cli.api_types import KvEntry
 
 #: An agent's limit for the request line is 64 KiB.
 _PATH_CHARS_MAX = 60_000

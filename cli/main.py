@@ -14,12 +14,12 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from types import ModuleType
-from typing import TYPE_CHECKING
 
 from rostra.cli.output import OutputError, block, discard_output, flush, note, open_standard_files, progress, say
 from rostra.runtime.parsing.inputs import InputError
 from rostra.runtime.process import core_dumps, signals
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from rostra.cli.command import Command, CommandTable
 
@@ -108,6 +108,10 @@ _PACKAGES = {
 NOUNS = {noun: summary for group in GROUPS.values() for noun, summary in group.items()}
 #: These commands run the user's program, which would inherit a limit on core dumps. Many others handle private keys.
 _KEEP_CORE_DUMPS = ("lock", "watch")
+#: The number of new objects after which Python collects garbage. Imports create many objects but little garbage.
+_GC_THRESHOLD = 50_000
+#: These commands keep Python's lower threshold, because they must stay small.
+_PROXIES = (["connect", "proxy"], ["connect", "proxies"])
 #: These commands set up, run or examine a node, which is refused in FIPS mode. The values are their exit statuses in
 #: that case: after 78, systemd does not restart a unit.
 _REFUSED_IN_FIPS_MODE = {"agent": 78, "server": 78, "connect": 1, "doctor": 2, "init": 1, "validate": 1}
@@ -131,6 +135,8 @@ def main(argv: list[str] | None = None) -> int:
         _insist_on_utf8()
         sys.unraisablehook = _report_unraisable
         atexit.register(gc.freeze)  # otherwise Python scans all imported modules for garbage, just before it exits
+        if sys.argv[1:3] not in _PROXIES:
+            gc.set_threshold(_GC_THRESHOLD)
         if len(sys.argv) > 1 and sys.argv[1] not in _KEEP_CORE_DUMPS:
             core_dumps.disable()
     words = sys.argv[1:] if argv is None else argv

@@ -5,14 +5,13 @@ limits of each command that changes something, and `cli/main.py` checks them bef
 """
 
 from collections.abc import Mapping
-from typing import NamedTuple
 
 from rostra.cli.command import Call
 from rostra.cli.errors import UsageError
 from rostra.runtime.consul_version import is_called_consul
 
 
-class Scope(NamedTuple):
+class Scope:
     """The limits of one command. Each text is a list of flags, separated by spaces.
 
     - `limits` must not be empty if they are given.
@@ -22,12 +21,22 @@ class Scope(NamedTuple):
     - `is_consuls` marks a command that Consul has. Under the name `consul`, it is not checked: runbooks rely on that.
     """
 
-    limits: str = ""
-    needs: Mapping[str, str] = {}
-    excludes: Mapping[str, str] = {}
-    names: bool = False
-    prefix: bool = False
-    is_consuls: bool = False
+    def __init__(
+        self,
+        limits: str = "",
+        *,
+        needs: Mapping[str, str] | None = None,
+        excludes: Mapping[str, str] | None = None,
+        names: bool = False,
+        prefix: bool = False,
+        is_consuls: bool = False,
+    ) -> None:
+        self.limits = limits
+        self.needs = needs or {}
+        self.excludes = excludes or {}
+        self.names = names
+        self.prefix = prefix
+        self.is_consuls = is_consuls
 
 
 _NAMES = Scope(names=True)

@@ -6,10 +6,10 @@ same to each of them.
 
 from collections.abc import Mapping
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, NamedTuple
 
 from rostra.runtime.parsing.inputs import InputError, clean_secret, pem_path, read_secret
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     import ssl
 
@@ -17,13 +17,14 @@ if TYPE_CHECKING:
 _PREFIXES = ("ROSTRA", "CONSUL")
 
 
-class Token(NamedTuple):
+class Token:
     """A token's secret ("" for the anonymous token), and the file that it was read from, if any."""
 
-    secret: str
-    file: str = ""
-    #: Which source was chosen, if a file and a value competed. The caller shows it to the user.
-    warning: str = ""
+    def __init__(self, secret: str, file: str = "", warning: str = "") -> None:
+        self.secret = secret
+        self.file = file
+        #: Which source was chosen, if a file and a value competed. The caller shows it to the user.
+        self.warning = warning
 
     def __repr__(self) -> str:
         return f"Token(***, {self.file!r})"

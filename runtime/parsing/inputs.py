@@ -13,9 +13,12 @@ import re
 import sys
 from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager, nullcontext
-from typing import Any, cast
 
 from rostra.runtime.process import syscalls
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 STDIN = "-"
 #: The default limit of a text file, and of one line of a file that is read line by line.
@@ -188,7 +191,7 @@ def _chunks(name: str) -> Generator[bytes]:
         raise InputError(name, "it is closed")
     try:
         with nullcontext(sys.stdin.buffer) if name == STDIN else open(name, "rb") as file:
-            while chunk := cast(io.BufferedIOBase, file).read1(_CHUNK_BYTES):
+            while chunk := file.read1(_CHUNK_BYTES):  # type: ignore[union-attr]  # stdin is buffered too
                 yield chunk
     except OSError as e:
         raise InputError(name or '""', e.strerror or str(e)) from None

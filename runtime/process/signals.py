@@ -7,8 +7,8 @@ program. Call these functions on the main thread. Every entry point imports this
 
 import signal
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 

@@ -4,12 +4,15 @@ import re
 import time
 
 from rostra.cli.api import path
-from rostra.cli.api_types import Member
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, is_terminal, note, pairs, say
 from rostra.runtime.consul_version import is_called_consul
 from rostra.wire.values.address import host_port
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from rostra.cli.api_types import Member
 
 _STATUS = {0: "none", 1: "alive", 2: "leaving", 3: "left", 4: "failed"}
 _TYPE = {"consul": "server", "node": "client"}

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
 
 from rostra.cli.api import ApiError, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
@@ -10,6 +9,10 @@ from rostra.cli.commands.cluster import cluster_ca
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, joined, note, say
 from rostra.wire.values.shell import shell_words
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 _RAFT = path("operator", "raft", "configuration")
 _PEER = path("operator", "raft", "peer")

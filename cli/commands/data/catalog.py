@@ -1,11 +1,13 @@
 """`rostra catalog datacenters|nodes|services`: what is registered in the cluster."""
 
-from typing import Any
-
 from rostra.cli.api import Query, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, note, pairs, say, wide_columns
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 _NODE_META = Flag("node-meta", "Only nodes with this metadata.", "pairs")
 _PEER = Flag("peer", "List what this peer exports, instead of the local catalog.")
@@ -110,7 +112,7 @@ COMMANDS = {
             Flag("filter", "Filter expression. Requires -node."),
             FORMAT,
             Flag("node", "Only services of the node with this name."),
-            _NODE_META._replace(help="Only nodes with this metadata. It is ignored with -node."),
+            _NODE_META.with_help("Only nodes with this metadata. It is ignored with -node."),
             _PEER,
             Flag("tags", "Show the tags of each service.", "switch"),
         ),

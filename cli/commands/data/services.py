@@ -4,7 +4,6 @@ import json
 import os
 import time
 from collections.abc import Mapping
-from typing import Any
 from urllib.parse import unquote
 
 from rostra.cli.api import ApiError, is_port, path
@@ -13,6 +12,10 @@ from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, joined, note, say, warn
 from rostra.wire.values.address import split_host_port
 from rostra.wire.values.shell import shell_words
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 #: Flags that set an API field directly.
 _FIELDS = {"name": "Name", "id": "ID", "address": "Address", "kind": "Kind", "socket": "SocketPath"}

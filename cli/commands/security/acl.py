@@ -617,7 +617,7 @@ def _commands() -> dict[str, Command]:
             max_args=2,
             usage=" TYPE TOKEN|-",
             text="TYPE is default, agent, dns, config_file_service_registration, agent_recovery or replication.",
-        )._replace(second_is_data=always),
+        ).replace(second_is_data=always),
         "explain": _command(
             "explain",
             "Show whether a token has a permission, and which rule decides",
@@ -636,7 +636,7 @@ def _commands() -> dict[str, Command]:
         max_args=2,
         usage=" RESOURCE:VERB [NAME]",
         text="Permissions look like service:write web, key:read app/config or operator:read.",
-    )._replace(second_is_data=_needs_name)
+    ).replace(second_is_data=_needs_name)
     found["policy lint"] = Command(
         "acl policy lint FILE",
         "Check a policy file for errors and rules that have no effect",
@@ -647,7 +647,7 @@ def _commands() -> dict[str, Command]:
         text="Needs no agent. Exit status 1: a problem was found.",
     )
     template = Flag("name", "Name of the templated policy, such as builtin/service.")
-    required = template._replace(help=f"{template.help} Required.")
+    required = template.with_help(f"{template.help} Required.")
     schema = Flag("meta", "Also show the schema of its variables, if it has one.", "switch")
     file = Flag("file", "File with one templated policy, as for -templated-policy-file.")
     for verb, summary, run, *its in (

@@ -132,7 +132,7 @@ _FILTERS = (
         " For a key, this includes the deletions of its prefixes.",
     ),
     *TIME_RANGE,
-    FORMAT._replace(help="Output format. With json, each entry is one line."),
+    FORMAT.with_help("Output format. With json, each entry is one line."),
 )
 COMMANDS = {
     "tail": Command(

@@ -1,10 +1,13 @@
 """Files of templated policies, for `-templated-policy-file`: `TemplatedPolicy "builtin/service" { Name = "web" }`."""
 
 from collections.abc import Iterator
-from typing import Any
 
 from rostra.cli.errors import Failed
 from rostra.runtime.parsing.inputs import read_text
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 _EXAMPLE = 'TemplatedPolicy "builtin/service" { Name = "web" }'
 

@@ -182,7 +182,7 @@ COMMANDS = {
         "config schema [KIND]",
         "List the kinds, or show the JSON Schema of one",
         _schema,
-        (FORMAT._replace(help="Output format of the list. A schema is always JSON."),),
+        (FORMAT.with_help("Output format of the list. A schema is always JSON."),),
         max_args=1,
         example="rostra config schema service-router",
     ),

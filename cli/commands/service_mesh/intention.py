@@ -9,7 +9,6 @@ import json
 import re
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any
 
 from rostra.acl.intention import LOCAL_DENY, is_local_deny, qualified, split_source
 from rostra.cli.api import ApiError, Client, path
@@ -20,6 +19,10 @@ from rostra.cli.intention_owners import owners, warn_of_owner
 from rostra.cli.outage import CHECK_CALL_ADVICE, without_servers
 from rostra.cli.output import columns, note, paint, say, warn
 from rostra.runtime.parsing.inputs import InputError, parse_json, read_text
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 _LIST = path("connect", "intentions")
 _EXACT = path("connect", "intentions", "exact")

@@ -202,7 +202,7 @@ _FLAGS = (
     Flag("restore", "Load all confirmed rules again, and update and start their units.", "switch"),
     Flag("undo", "Remove the rules and the unit.", "switch"),
     Flag("status", "Show whether traffic is redirected, and who still connects without the mesh.", "switch"),
-    FORMAT._replace(help="Output format of -status."),
+    FORMAT.with_help("Output format of -status."),
     Flag("dry-run", "Print the rules without applying them.", "switch"),
     *unsupported("consul-dns-ip consul-dns-port", "DNS is not redirected; use `rostra dns setup`"),
     *unsupported("node-name", "proxies belong to an agent; name that agent with -http-addr"),

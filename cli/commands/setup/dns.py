@@ -340,7 +340,7 @@ def _prove(host: Host, name: str, domains: Sequence[str], deadline: float) -> No
 
 
 COMMANDS = {
-    "explain": explain.COMMANDS["dns"]._replace(
+    "explain": explain.COMMANDS["dns"].replace(
         usage="dns explain [options] NAME", example="rostra dns explain web.service.consul"
     ),
     "setup": Command(

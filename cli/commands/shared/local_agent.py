@@ -1,13 +1,13 @@
 """Reach this host's agent through its files, which only root and the agent's user may read."""
 
 import os
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from rostra.cli.command import Call, Flag
 from rostra.cli.errors import Failed
 from rostra.runtime.clients.client_settings import address_from
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from rostra.agent.cluster.access.tokens import Tokens
     from rostra.agent.config import Config

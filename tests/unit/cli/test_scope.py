@@ -73,7 +73,7 @@ OTHER_LIMITS = [
 @pytest.mark.parametrize(("name", "flag"), [*selectors(), *OTHER_LIMITS])
 def test_empty_selector_is_refused_before_the_command_runs(name, flag, capsys, monkeypatch):
     ran: list[Any] = []
-    monkeypatch.setattr("rostra.cli.main.load_command", lambda *_: COMMANDS[name]._replace(run=ran.append))
+    monkeypatch.setattr("rostra.cli.main.load_command", lambda *_: COMMANDS[name].replace(run=ran.append))
 
     assert main([*name.split(), f"-{flag}="]) == 1
     assert f"-{flag} is empty" in capsys.readouterr().err
