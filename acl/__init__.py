@@ -11,6 +11,7 @@ templates.py          the rules of service identities, node identities and templ
 auth_method.py        validates JWT and OIDC claims for logins
 identity.py           parses and formats SPIFFE identities
 intention.py          decides by intentions whether a service may connect to another
+intention_marks.py    the spelling of sources at other sites, and the mark of a local deny
 permission.py         the same for one HTTP request: paths, methods, headers, claims
 equivalents.py        the requests that servers treat as the same, which a deny covers
 ambiguous_paths.py    the paths that cannot be compared with a rule

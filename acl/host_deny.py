@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.identity import BadIdentity, ServiceIdentity
-from rostra.acl.intention import ANY, Intention, split_source
+from rostra.acl.intention import ANY, Intention
+from rostra.acl.intention_marks import split_source
 from rostra.wire.errors import BadRequest
 
 DENIES_MAX = 64

@@ -15,18 +15,15 @@ that link alone. For a source at another site:
 4. A qualified intention wins over an unqualified one, except over a deny with a higher precedence.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
+from rostra.acl.intention_marks import qualified
 from rostra.acl.names import parts_of_list
 
 ANY = "*"
 #: A special drain time: connections stay open after a deny.
 KEEP = -1
-#: The key in `Meta` that marks an intention as the effect of a local deny. Its value is "SOURCE => DESTINATION".
-LOCAL_DENY = "rostra-local-deny"
-#: The start of a source at another site, as in `peer:NAME/service`.
-PEER_PREFIX = "peer:"
 
 
 class Origin(NamedTuple):
@@ -98,17 +95,6 @@ def deciding_rule(source: str, destination: str, intentions: Iterable[Intention]
     return spelled(decide(source, destination, intentions, False, origin).winner)
 
 
-def qualified(site: str, service: str) -> str:
-    """Return `peer:SITE/SERVICE`, or the service's name if `site` is empty."""
-    return f"{PEER_PREFIX}{site}/{service}" if site else service
-
-
-def split_source(name: str) -> tuple[str, str]:
-    """Return the site and the service of a name that `qualified` made. No service in the mesh has a slash."""
-    site, slash, service = name.removeprefix(PEER_PREFIX).partition("/")
-    return (site, service) if name.startswith(PEER_PREFIX) and site and slash else ("", name)
-
-
 def list_warnings(*names: str) -> list[str]:
     """Return a warning for each name that is evidently a list of names, such as `batch,cron` or `['batch']`."""
     listed = filter(parts_of_list, names)
@@ -120,11 +106,6 @@ def matches(intention: Intention, source: str, destination: str) -> bool:
         return False
     named = intention.destination
     return named in (destination, ANY) or named.lower() == destination.lower()
-
-
-def is_local_deny(action: str, meta: Mapping[str, str] | None) -> bool:
-    """Return True if an intention with this action and `Meta` is the effect of a local deny."""
-    return action == "deny" and LOCAL_DENY in (meta or ())
 
 
 def applies(intention: Intention, origin: Origin) -> bool:

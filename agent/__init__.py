@@ -7,6 +7,7 @@ settings/       the table of settings
 cluster/        the connection to a server, the result cache, and tokens
 registration/   local services and checks, and their synchronisation with the catalog
 views/          turns rows into API and DNS results
+entries/        validates configuration entries
 config/         reads configuration files and flags
 offline/        stores what DNS and the proxies need to start without servers
 proxycfg/       builds each proxy's snapshot

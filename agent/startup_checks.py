@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from rostra.agent.cluster.access.tokens import Tokens
 from rostra.agent.cluster.membership.node_settings import FOUNDING_KEY, check_can_enrol, data_dir, keeps_tokens
 from rostra.agent.config import Config
 from rostra.agent.config.problems import Problem
@@ -69,6 +68,8 @@ def check_agent_data(config: Config) -> None:
         check_identity(directory, config.node_id)
     check_trust(config)
     if keeps_tokens(config):
+        from rostra.agent.cluster.access.tokens import Tokens  # it imports asyncio, which `validate` does not need
+
         Tokens(directory)
     if (directory / ATTACHMENT_FILE).exists():
         from rostra.agent.front.attachment import Attachment

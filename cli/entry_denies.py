@@ -11,7 +11,8 @@ import textwrap
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
-from rostra.acl.intention import ANY, Origin, precedence, qualified
+from rostra.acl.intention import ANY, Origin, precedence
+from rostra.acl.intention_marks import qualified
 from rostra.acl.permission import HttpIntention
 from rostra.cli.intention_owners import OWNER
 from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey

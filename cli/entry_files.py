@@ -68,7 +68,7 @@ def read_files(names: Sequence[str], stored: Callable[[Json], Json | None] = lam
 
     `stored` returns the entry that one would replace. It is asked only about entries that are refused if they are new.
     """
-    from rostra.agent.config.check_entries import errors_of_new_write, read_entry
+    from rostra.agent.entries.validation import errors_of_new_write, read_entry
 
     if not names:
         raise UsageError("give the files that hold the entries, or their directory")

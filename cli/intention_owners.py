@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
-from rostra.acl.intention import qualified
+from rostra.acl.intention_marks import qualified
 from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.output import warn
 

@@ -23,7 +23,7 @@ from urllib.parse import quote
 from weakref import WeakSet
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse
-from rostra.acl.intention import qualified
+from rostra.acl.intention_marks import qualified
 from rostra.connect.callers import Callers
 from rostra.connect_proxy.mesh_tls import tls_problems, tls_settings
 from rostra.connect_proxy.snapshot import Leaf

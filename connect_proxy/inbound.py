@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from rostra.acl import intention
 from rostra.acl.identity import BadIdentity, ServiceIdentity, is_of_datacenter, parse
+from rostra.acl.intention_marks import qualified
 from rostra.connect_proxy.session import Dial, Edge, Refusal
 from rostra.connect_proxy.snapshot import ProxySnapshot, Rule
 from rostra.connect_proxy.tls import PeerCertificate
@@ -66,7 +67,7 @@ class Decision(NamedTuple):
 
 
 def _spelled(rule: Rule) -> str:
-    return f"{intention.qualified(rule.peer, rule.source)}=>{rule.destination}:{rule.action}"
+    return f"{qualified(rule.peer, rule.source)}=>{rule.destination}:{rule.action}"
 
 
 def decide(snapshot: ProxySnapshot, source: str, trust_domain: str = "") -> Decision:
@@ -121,7 +122,7 @@ class Inbound:
         if kept is None:
             kept = decide(self._snapshot, *source)
             public = self._snapshot.public
-            name = intention.qualified(kept.origin.site, source[0])
+            name = qualified(kept.origin.site, source[0])
             rule = kept.refusal or intention.spelled(kept.rule)
             edge = Edge(name, "allowed" if kept.allowed else "denied", rule, port=public.port if public else 0)
             kept = self._kept[source] = kept._replace(edge=edge)

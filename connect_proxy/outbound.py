@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import unquote
 
-from rostra.acl.intention import qualified
+from rostra.acl.intention_marks import qualified
 from rostra.connect_proxy.attempts import ATTEMPTS_EACH_MAX, ATTEMPTS_MAX, deadline_s
 from rostra.connect_proxy.balance import Balancer, Target
 from rostra.connect_proxy.session import ConnectionStats, Dial, Edge, Refusal

@@ -9,7 +9,7 @@ import json
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 
-from rostra.acl.intention import split_source
+from rostra.acl.intention_marks import split_source
 from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey, key_of, title
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions

@@ -1,6 +1,7 @@
 """Explain why a call is allowed or denied, for `rostra intention explain` and its API route."""
 
-from rostra.acl.intention import precedence, spelled, split_source
+from rostra.acl.intention import precedence, spelled
+from rostra.acl.intention_marks import split_source
 from rostra.acl.permission import HttpIntention, HttpRequest, Verdict, decide_request, written_action
 from rostra.mesh.fields import Json
 from rostra.mesh.plan import Policy

@@ -13,7 +13,7 @@ from operator import add
 from typing import Any, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.intention import qualified, split_source
+from rostra.acl.intention_marks import qualified, split_source
 from rostra.mesh.proxy_limits import BY_RULE
 from rostra.wire.errors import BadRequest
 

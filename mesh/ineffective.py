@@ -9,7 +9,8 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterator
 from typing import NamedTuple
 
-from rostra.acl.intention import ANY, split_source
+from rostra.acl.intention import ANY
+from rostra.acl.intention_marks import split_source
 from rostra.acl.names import UNEXPANDED, parts_of_list
 from rostra.mesh.entries import INTENTIONS, key_of
 from rostra.mesh.fields import Json, Path, dotted

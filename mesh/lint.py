@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from rostra.acl.claims import INTEGER_MAX, text_of
 from rostra.acl.equivalents import denied_methods, is_denied_path
-from rostra.acl.intention import ANY, Origin, list_warnings, qualified, split_source
+from rostra.acl.intention import ANY, Origin, list_warnings
+from rostra.acl.intention_marks import qualified, split_source
 from rostra.acl.permission import HttpIntention, plain_path
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey, Find, expressions_of, services_of

@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 from rostra.acl.claims import text_of
 from rostra.acl.equivalents import denied_methods
-from rostra.acl.intention import ANY, HERE, Origin, applies, decide, qualified, split_source
+from rostra.acl.intention import ANY, HERE, Origin, applies, decide
+from rostra.acl.intention_marks import qualified, split_source
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request, reads_path, with_fallback
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import INTENTIONS, EntryKey

@@ -9,7 +9,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from rostra.acl.intention import ANY, spelled, split_source
+from rostra.acl.intention import ANY, spelled
+from rostra.acl.intention_marks import split_source
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request, plain_path
 from rostra.mesh import paths
 from rostra.mesh.entries import INTENTIONS

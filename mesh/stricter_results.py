@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from rostra.acl.equivalents import denied_methods
 from rostra.acl.headers import canonical_name, compares_values, covers_head, list_separator, needs_every_value
-from rostra.acl.intention import ANY, Origin, qualified, spelled
+from rostra.acl.intention import ANY, Origin, spelled
+from rostra.acl.intention_marks import qualified
 from rostra.acl.permission import HttpIntention, plain_path, reads_path
 from rostra.mesh.entries import INTENTIONS, EntryKey
 from rostra.mesh.fields import Json, Path

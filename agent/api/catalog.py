@@ -29,9 +29,6 @@ from rostra.agent.http.reading.read_options import compile_filter
 from rostra.agent.http.reading.reads import PlainRead
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
 from rostra.agent.views.api_json import (
-    CATALOG_SERVICE_FIELDS,
-    NODE_FIELDS,
-    SERVICE_FIELDS,
     WHOLE_KEY,
     Json,
     Shape,
@@ -42,6 +39,7 @@ from rostra.agent.views.api_json import (
     node_json,
     service_json,
 )
+from rostra.agent.views.filter_fields import CATALOG_SERVICE_FIELDS, NODE_FIELDS, SERVICE_FIELDS
 from rostra.agent.views.row_filters import Among, Matching, NodeWith, pairs, rules_for
 from rostra.mesh.fields import Many, Table
 from rostra.runtime.caches.sized_cache import sized_cache

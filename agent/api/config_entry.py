@@ -20,9 +20,10 @@ from rostra.agent.api.copied import is_copy
 from rostra.agent.api.protocol_changes import lost_by_change
 from rostra.agent.api.site_warnings import Rows, federated_datacenters, site_warnings, unknown_peers
 from rostra.agent.cluster.interface import Key, Row
-from rostra.agent.config.check_entries import errors_of_copy, errors_of_new_write, read_entry_in_slices
 from rostra.agent.context import Agent
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
+from rostra.agent.entries.sliced import read_entry_in_slices
+from rostra.agent.entries.validation import errors_of_copy, errors_of_new_write
 from rostra.agent.http.admission.permissions import anybody, at_servers
 from rostra.agent.http.errors import HttpError, write
 from rostra.agent.http.parameters import note_unknown, parameters, read_parameters

@@ -18,15 +18,8 @@ from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.reading.all_datacenters import answer_all
 from rostra.agent.http.reading.reads import PlainRead
 from rostra.agent.http.routing import Request, Response, Route, dump_json
-from rostra.agent.views.api_json import (
-    CHECK_FIELDS,
-    INSTANCE_FIELDS,
-    Json,
-    Shape,
-    check_json,
-    guard_header,
-    instance_json,
-)
+from rostra.agent.views.api_json import Json, Shape, check_json, guard_header, instance_json
+from rostra.agent.views.filter_fields import CHECK_FIELDS, INSTANCE_FIELDS
 from rostra.agent.views.row_filters import Among, InMesh, InState, NodeWith, guarded, mesh_rule, pairs, rules_for
 from rostra.agent.views.tag_holds import tag_selection, view_for
 from rostra.runtime.caches.sized_cache import sized_cache

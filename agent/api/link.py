@@ -12,7 +12,7 @@ from rostra.agent.http.parameters import is_on, parameters, read_body, read_para
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import Shape
 from rostra.mesh.fields import Table
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.server.state.engine.rows import read_row
 from rostra.server.state.federation.link import LinkRow, Links
 from rostra.wire.caller import Caller

@@ -12,17 +12,8 @@ from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_parameters
 from rostra.agent.http.reading.read_options import compile_filter
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.views.api_json import (
-    CHECK_FIELDS,
-    INSTANCE_FIELDS,
-    NODE_FIELDS,
-    SERVICE_FIELDS,
-    check_json,
-    instance_json,
-    intention_json,
-    node_json,
-    service_json,
-)
+from rostra.agent.views.api_json import check_json, instance_json, intention_json, node_json, service_json
+from rostra.agent.views.filter_fields import CHECK_FIELDS, INSTANCE_FIELDS, NODE_FIELDS, SERVICE_FIELDS
 from rostra.runtime.concurrency.slices import by_rank, each_in_slices, sorted_in_slices
 from rostra.runtime.parsing.filter import Each, Fields
 from rostra.server.state.discovery.catalog import Nodes, NodeServices, Services, mesh_destination

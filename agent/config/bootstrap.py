@@ -27,7 +27,7 @@ def validate_bootstrap(found: LoadState) -> None:
 
 
 def _settle_entries(found: LoadState) -> None:
-    from rostra.agent.config.check_entries import read_entry  # large, and the HTTP port is not open yet
+    from rostra.agent.entries.validation import read_entry  # large, and the HTTP port is not open yet
 
     v = found.values
     entries: dict[EntryKey, Json] = {}
@@ -53,7 +53,7 @@ def _settle_entries(found: LoadState) -> None:
 
 
 def _report_unapplied(found: LoadState, entries: dict[EntryKey, Json]) -> None:
-    from rostra.agent.config.check_entries import errors_of_new_write
+    from rostra.agent.entries.validation import errors_of_new_write
 
     for entry in entries.values():
         errors = errors_of_new_write(entry)

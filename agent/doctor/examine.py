@@ -8,19 +8,17 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from rostra import __version__
-from rostra.agent.config import Config, ConfigErrors, load
-from rostra.agent.config.access import under_policy
+from rostra.agent.config import Config
 from rostra.agent.doctor import host, servers, startup
 from rostra.agent.doctor.facts import AgentStatus, Facts, Redirect
 from rostra.runtime.network.redirects import UNIT_DIR, WANTS, confirmed_tables, listed_table, loaded_rules
 from rostra.runtime.process import build
-from rostra.runtime.storage.stored_policy import read_policy
 from rostra.wire.errors import RostraError
 from rostra.wire.values.shell import shell_words
 
@@ -36,27 +34,6 @@ _REPLACED = re.compile(r"^\S+ r-xp \S+ \S+ \d+ +(/(?!memfd:|dev/).*) \(deleted\)
 _BUNDLE = re.compile(r" (/.*)/bin/python(?:\.dpkg-\w+|;\w+)?(?: \(deleted\))?$", re.MULTILINE)
 #: Exists if the host was booted with systemd: see sd_booted(3).
 SYSTEMD_DIR = Path("/run/systemd/system")
-
-
-def read_configuration(argv: Sequence[str]) -> tuple[Config | None, tuple[str, ...], str]:
-    """Load the agent's configuration. Return (configuration, errors, TLS error).
-
-    If the configuration is invalid, return None with its errors. If it is valid once the TLS ports are disabled, return
-    it with those ports disabled, and describe the problem in the TLS error.
-    """
-    try:
-        return _in_force(load(argv)), (), ""
-    except ConfigErrors as e:
-        problems = tuple(map(str, e.problems))
-    try:  # an unusable certificate must not block the other tests
-        return _in_force(load([*argv, "-https-port=-1", "-grpc-tls-port=-1"])), (), "; ".join(problems)
-    except ConfigErrors:
-        return None, problems, ""
-
-
-def _in_force(config: Config) -> Config:
-    """Add the servers' access policy, as the agent has stored it."""
-    return under_policy(config, read_policy(config.data_dir)) if config.data_dir and not config.dev else config
 
 
 def gather(

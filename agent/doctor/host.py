@@ -230,23 +230,6 @@ def http_address(config: Config) -> str:
     return ""
 
 
-def serves(addresses: Iterable[str], host: str) -> bool:
-    """Return whether connections to `host` reach a listener on one of these local addresses. Raises OSError."""
-    bound = set(addresses)
-    named = {str(at[0]) for *_, at in socket.getaddrinfo(host, None)}
-    return bool(bound & named) or (bool(bound & {"0.0.0.0", "::"}) and any(map(is_own_address, named)))
-
-
-def listens(path: Path) -> bool:
-    """Return whether this Unix socket accepts connections."""
-    with socket.socket(socket.AF_UNIX) as line:
-        try:
-            line.connect(str(path))
-        except OSError:
-            return False
-    return True
-
-
 def _reached(host: str) -> str:
     """Replace a wildcard listen address with the loopback address."""
     return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)

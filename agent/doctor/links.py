@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from rostra.agent.config import Config
 from rostra.agent.doctor.facts import LinkStatus, Replication, SiteStatus
 from rostra.agent.views.replication import LAG_MAX_S, OTHER_PRIMARY, STOPPED, UNREACHABLE
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.server.state.federation.link import (
     ACCEPTED,
     ACTIVE,

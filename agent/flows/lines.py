@@ -13,7 +13,8 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from rostra.acl.identity import BadIdentity, ServiceIdentity, parse, trust_domain_of
-from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule, qualified, split_source
+from rostra.acl.intention import HERE, UNLINKED, Intention, Origin, deciding_rule
+from rostra.acl.intention_marks import qualified, split_source
 from rostra.agent.flows import outcomes
 from rostra.agent.flows.repeats import Attempts
 from rostra.agent.xds.authorization import jwt_reasons

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from rostra.acl.authorizer import DENIED, Authorizer
-from rostra.acl.intention import split_source
+from rostra.acl.intention_marks import split_source
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, UnknownSecret
 from rostra.agent.http.routing import Request, Response, Route, dump_json

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from rostra.agent.cluster.contact import Phase
 from rostra.agent.offline.record import Record
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.wire.values.durations import SECOND, format_duration
 
 RETURN_REMEDY = "Bring the servers back. If this host's clock is wrong, correct it."

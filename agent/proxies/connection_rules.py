@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from rostra.acl import intention
 from rostra.acl.claims import PREFLIGHT_HEADERS
+from rostra.acl.intention_marks import qualified
 from rostra.acl.permission import HttpIntention, HttpRequest, decide_request, with_fallback
 from rostra.agent.envoy.supervision.sockets import Ends, parse_address
 from rostra.agent.xds.filters.envoy_extensions import Extensions
@@ -116,7 +117,7 @@ def peer_name(snapshot: ProxySnapshot, uri: str) -> str:
     if isinstance(source, Refusal):
         return ""
     site = next((site.name for site in snapshot.sites if site.trust_domain == source[1]), "")
-    return intention.qualified(site, source[0])
+    return qualified(site, source[0])
 
 
 @dataclass(eq=False)
@@ -238,7 +239,7 @@ class _Rules:
         if allowed:
             return None
         reason = intention.NOT_EXPORTED if origin.is_shut_out else f"denied by {intention.spelled(winner)}"
-        cause = Cause(chain.proxy_id, reason, intention.qualified(origin.site, service))
+        cause = Cause(chain.proxy_id, reason, qualified(origin.site, service))
         if not isinstance(winner, HttpIntention):
             return _Denial(cause)
         if chain.is_http and winner.for_origin(origin).has_http_rules:

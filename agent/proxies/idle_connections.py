@@ -9,7 +9,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from rostra.acl.intention import qualified
+from rostra.acl.intention_marks import qualified
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.envoy.supervision.sockets import Address, Ends, covers, parse_address

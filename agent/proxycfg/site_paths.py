@@ -14,7 +14,7 @@ from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.xds.traffic import CLOSED, Route
 from rostra.mesh.chain import Options
 from rostra.mesh.fields import Json
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.server.state.engine.rows import NodeRow, ServiceRow, read_row
 from rostra.server.state.federation.imported import (
     ImportedGateways,

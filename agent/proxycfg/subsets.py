@@ -4,7 +4,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from rostra.agent.cluster.interface import Row
-from rostra.agent.views.api_json import INSTANCE_FIELDS, instance_json
+from rostra.agent.views.api_json import instance_json
+from rostra.agent.views.filter_fields import INSTANCE_FIELDS
 from rostra.agent.views.prepared_query import chooser
 from rostra.agent.views.tag_holds import query_selection, seen_by, tag_selection
 from rostra.connect_proxy.snapshot import WEIGHT_MAX, Endpoint, SnapshotError

@@ -16,7 +16,8 @@ from urllib.parse import unquote
 
 import orjson
 
-from rostra.acl.intention import HERE, UNLINKED, Origin, deciding_rule, qualified
+from rostra.acl.intention import HERE, UNLINKED, Origin, deciding_rule
+from rostra.acl.intention_marks import qualified
 from rostra.agent.flows import outcomes
 from rostra.agent.telemetry.control_spans import new_id
 from rostra.agent.telemetry.formats import Span

@@ -1,7 +1,7 @@
 """Describes why another datacenter cannot answer, in text that is safe in an HTTP header and in a TXT record."""
 
 from rostra.agent.cluster.sites.datacenters import Datacenters
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.server.state.federation.link import ACTIVE, FAILING
 
 CHARS_MAX = 200

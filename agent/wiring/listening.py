@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from rostra.agent.cluster.membership.node_settings import api_socket, data_dir
+from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.config import Config
 from rostra.agent.config.tls import HTTPS, Listener
 from rostra.agent.context import Agent
@@ -16,6 +16,7 @@ from rostra.agent.http.server.app import GRACE_S, HttpServer
 from rostra.agent.listener_tls import ListenerTls
 from rostra.agent.reload import Reload
 from rostra.agent.routes import all_routes
+from rostra.agent.settings.local_socket import api_socket
 from rostra.agent.wiring.lifetime import Lifetime
 from rostra.agent.wiring.own_node import OwnNode
 from rostra.runtime.observability import conditions

@@ -4,7 +4,7 @@ A write refuses such a rule, but an earlier release may have stored it. A rule t
 A rule that restricts or routes requests matches all that it might cover, and a route refuses them.
 """
 
-from rostra.acl.intention import qualified
+from rostra.acl.intention_marks import qualified
 from rostra.acl.permission import HttpIntention
 from rostra.agent.xds.shapes import Compiled, some
 from rostra.mesh import expressions

@@ -5,7 +5,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from rostra.acl.intention import ANY, KEEP, precedence, qualified, split_source
+from rostra.acl.intention import ANY, KEEP, precedence
+from rostra.acl.intention_marks import qualified, split_source
 from rostra.acl.permission import HttpIntention, connection_action
 from rostra.mesh.fields import Cursor, Duration, Field, Json, Many, Subfield, Table, Text, Unread
 from rostra.mesh.kinds import parts

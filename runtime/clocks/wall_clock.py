@@ -55,8 +55,3 @@ class WallClock:
                 limit.reschedule(loop.time())
         if self._waiting:
             self._arm(min(end for _, end in self._waiting.values()))
-
-
-def show_time(at: float) -> str:
-    """Format a time as the logs and the API do, in UTC to the second."""
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))

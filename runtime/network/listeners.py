@@ -1,4 +1,4 @@
-"""Opens listening sockets, so that a wildcard address never depends on the host's `net.ipv6.bindv6only`.
+"""Opens and finds listening sockets. A wildcard address never depends on the host's `net.ipv6.bindv6only`.
 
 Ports that other nodes and proxies dial are *dual-stack*: one socket on `::` also accepts IPv4. It reports IPv4 peers as
 `::ffff:a.b.c.d`, so the code that accepts a connection passes the peer through `wire.values.address.unmapped`. All
@@ -10,6 +10,9 @@ import struct
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
+from os import PathLike
+
+from rostra.wire.values.address import is_own_address
 
 _ESTABLISHED = "01"
 _LISTEN = "0A"
@@ -41,6 +44,23 @@ def implies_ipv4(hosts: Iterable[str]) -> bool:
     """Return whether the addresses of one port have a `::` that may stand for IPv4 too, because none is IPv4."""
     listed = set(hosts)
     return "::" in listed and all(":" in host for host in listed)
+
+
+def serves(addresses: Iterable[str], host: str) -> bool:
+    """Return whether connections to `host` reach a listener on one of these local addresses. Raises OSError."""
+    bound = set(addresses)
+    named = {str(at[0]) for *_, at in socket.getaddrinfo(host, None)}
+    return bool(bound & named) or (bool(bound & {"0.0.0.0", "::"}) and any(map(is_own_address, named)))
+
+
+def listens(path: PathLike[str]) -> bool:
+    """Return whether this Unix socket accepts connections."""
+    with socket.socket(socket.AF_UNIX) as line:
+        try:
+            line.connect(str(path))
+        except OSError:
+            return False
+    return True
 
 
 def covering(host: str, advertised: Iterable[str]) -> str:

@@ -2,10 +2,11 @@
 
 The message of an unexpected exception often quotes a value, as in `KeyError: '<a token>'`, and nothing tells a secret
 from other text. So these functions keep the exception's type and its place in the source, and omit its message.
+
+`traceback` is imported on first use, because it is slow to import and `rostra lock` rarely needs it.
 """
 
 import os
-import traceback
 
 #: The number of causes and group members that one traceback shows.
 EXCEPTIONS_MAX = 8
@@ -13,6 +14,8 @@ EXCEPTIONS_MAX = 8
 
 def describe(error: BaseException) -> str:
     """Return the exception's type and the line that raised it, as in `KeyError at kv.py:12`."""
+    import traceback
+
     frames = list(traceback.walk_tb(error.__traceback__))
     if not frames:
         return _title(error)
@@ -22,6 +25,8 @@ def describe(error: BaseException) -> str:
 
 def format_traceback(error: BaseException) -> str:
     """Return the traceback of the exception, followed by those of its causes."""
+    import traceback
+
     errors = [error]
     for each in errors:  # the list grows
         errors += [cause for cause in _causes(each) if cause not in errors]

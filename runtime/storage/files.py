@@ -2,7 +2,6 @@
 
 import fcntl
 import os
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,6 +15,8 @@ def atomic_file(path: Path, *, mode: int = 0o600, put: Callable[[str, Path], Non
     If the block fails, `path` is unchanged and the temporary file is removed. `put(temporary, path)` moves the file
     into place; pass `os.link` to refuse to overwrite `path`.
     """
+    import tempfile  # it is slow to import, and many commands only read
+
     fd, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with open(fd, "w+b") as file:

@@ -11,12 +11,12 @@ import hashlib
 import re
 from typing import TYPE_CHECKING
 
-from rostra.runtime.tls.secret import Secret
-
 if TYPE_CHECKING:
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec, ed25519
     from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
+
+    from rostra.runtime.tls.secret import Secret
 
 
 NODE_URI = "rostra://node/"

@@ -16,7 +16,6 @@ a server can open its state and renew it.
     <data_dir>/tls/lived.json    marks that a server has run with this key, see server/members/incarnation.py
 """
 
-import asyncio
 import datetime
 import hashlib
 import json
@@ -28,7 +27,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.observability import log as _log
 from rostra.runtime.storage import damaged_files
 from rostra.runtime.storage.damaged_files import Damaged, read_essential, write_expendable
@@ -216,6 +215,8 @@ class NodeIdentity:
         """Return the fields of a hello which prove that this node holds that certificate: see `ca_proof.py`."""
         if not cert_file:
             return {}
+        import asyncio  # `rostra validate` needs this module, but no event loop
+
         from rostra.runtime.tls.ca_proof import proof_fields
 
         return await asyncio.to_thread(proof_fields, cert_file, key_file, self.key_hash)

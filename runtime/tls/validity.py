@@ -2,7 +2,7 @@
 
 from typing import NamedTuple, Protocol
 
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 
 CLOCK_REMEDY = (
     "Compare `date -u` on this host and on the servers, correct the wrong clock, and see `rostra connect ca status`."

@@ -21,7 +21,7 @@ from typing import Any
 
 import msgpack
 
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.observability import log_queue
 from rostra.runtime.storage import damaged_files
 from rostra.server.audit.trail import CHAIN, DAMAGED, LENGTH, UNFINISHED, digest, next_link, read_chain, segments_in

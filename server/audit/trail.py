@@ -24,7 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.observability import conditions
 from rostra.runtime.storage import damaged_files
 from rostra.runtime.storage.files import atomic_file, write_durably

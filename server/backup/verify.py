@@ -10,7 +10,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.storage.files import atomic_file
 from rostra.server.backup.dump import DumpReader, load_dump
 from rostra.server.backup.recovery_data import RecoveryData

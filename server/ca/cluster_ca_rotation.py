@@ -7,8 +7,8 @@ rotation is waiting for. See `state/membership/cluster_ca.py`.
 
 import asyncio
 
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.clocks.trusted_clock import is_in_future
-from rostra.runtime.clocks.wall_clock import show_time
 from rostra.runtime.concurrency.slices import in_slices
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rostra.runtime.clocks.ticks import next_tick
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.ca import issue, rotation

@@ -8,8 +8,9 @@ this server's own state. Servers therefore recover from any downtime.
 import asyncio
 from functools import partial
 
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.clocks.trusted_clock import is_in_future
-from rostra.runtime.clocks.wall_clock import WallClock, show_time
+from rostra.runtime.clocks.wall_clock import WallClock
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.tasks import shield, wait_at_most
 from rostra.runtime.observability import conditions

@@ -4,7 +4,7 @@ from collections.abc import Container, Iterator, Sequence
 from heapq import nsmallest
 from typing import NamedTuple
 
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.server.ca.issue import is_made_here
 from rostra.server.ca.rotation import CANNOT_SAY, Nodes, lives, stragglers
 from rostra.server.ca.seal_keys import is_sealed

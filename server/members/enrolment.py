@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 from rostra.runtime.caches.limited_map import LimitedMap
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.concurrency.token_bucket import TokenBucket
 from rostra.runtime.observability.log import get
 from rostra.server.leader.failure_detector import SILENT_S

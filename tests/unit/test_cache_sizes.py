@@ -7,7 +7,8 @@ import weakref
 import pytest
 
 from rostra.agent.api import catalog, event, health, kv
-from rostra.agent.views.api_json import INSTANCE_FIELDS, api_names
+from rostra.agent.views.api_json import api_names
+from rostra.agent.views.filter_fields import INSTANCE_FIELDS
 from rostra.runtime.caches.sized_cache import sized_cache
 from rostra.runtime.parsing.filter import compiled
 from rostra.server.state.engine.watch_keys import watch_key_hash

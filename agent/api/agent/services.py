@@ -42,15 +42,8 @@ from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import settings_of, wants_supervision
 from rostra.agent.registration.registered import LocalService
 from rostra.agent.registration.service_token import ServiceToken
-from rostra.agent.views.api_json import (
-    CHECK_FIELDS,
-    SERVICE_FIELDS,
-    Json,
-    check_json,
-    location_json,
-    proxy_json,
-    tagged_json,
-)
+from rostra.agent.views.api_json import Json, check_json, location_json, proxy_json, tagged_json
+from rostra.agent.views.filter_fields import CHECK_FIELDS, SERVICE_FIELDS
 from rostra.mesh.fields import Table
 from rostra.mesh.proxy_config import warnings
 from rostra.runtime.concurrency.slices import each_in_slices, joined

@@ -9,7 +9,8 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from rostra.acl.intention import Origin, qualified, split_source
+from rostra.acl.intention import Origin
+from rostra.acl.intention_marks import qualified, split_source
 from rostra.agent.api import no_dc_route
 from rostra.agent.api.config_entry import changes_in
 from rostra.agent.api.connect.intention_check import local_denies

@@ -5,7 +5,7 @@ from contextlib import suppress
 from time import monotonic
 
 from rostra.acl.host_deny import NAME_BYTES_MAX, HostDeny, parse_deny
-from rostra.acl.intention import split_source
+from rostra.acl.intention_marks import split_source
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.envoy.instances import Envoys

@@ -1,6 +1,6 @@
 """Read-only routes that explain an intention decision and lint a draft of intentions."""
 
-from rostra.acl.intention import LOCAL_DENY, is_local_deny, split_source
+from rostra.acl.intention_marks import LOCAL_DENY, is_local_deny, split_source
 from rostra.acl.permission import HttpRequest
 from rostra.agent.api.config_entry import entry_in
 from rostra.agent.api.connect.source_sites import origin_of

@@ -11,7 +11,8 @@ from typing import Any
 import orjson
 from msgspec.structs import replace
 
-from rostra.acl.intention import ANY, Origin, applies, decide, is_local_deny, qualified, split_source
+from rostra.acl.intention import ANY, Origin, applies, decide
+from rostra.acl.intention_marks import is_local_deny, qualified, split_source
 from rostra.acl.permission import HttpIntention
 from rostra.agent.api.config_entry import as_header, decoded_in, errors_of_write, stored_entry, warnings_header
 from rostra.agent.api.connect.source_sites import decide_for_site, linked_sites
@@ -30,7 +31,8 @@ from rostra.agent.http.reading.read_headers import age_headers
 from rostra.agent.http.reading.read_options import read_options
 from rostra.agent.http.revocations import SOME_ACCESS
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
-from rostra.agent.views.api_json import INTENTION_FIELDS, Shape, as_array, as_object, intention_json, root_json
+from rostra.agent.views.api_json import Shape, as_array, as_object, intention_json, root_json
+from rostra.agent.views.filter_fields import INTENTION_FIELDS
 from rostra.mesh.entries import INTENTIONS, decode
 from rostra.mesh.fields import Json, Table
 from rostra.mesh.kinds.intentions import drain_ms, open_connections

@@ -8,7 +8,8 @@ import json
 
 from rostra.acl.authorizer import DENIED
 from rostra.acl.identity import BadIdentity, ServiceIdentity, is_ambiguous, is_of_datacenter, parse
-from rostra.acl.intention import Intention, decide, precedence, qualified
+from rostra.acl.intention import Intention, decide, precedence
+from rostra.acl.intention_marks import qualified
 from rostra.acl.permission import HttpIntention
 from rostra.agent.api import no_dc_route
 from rostra.agent.api.connect.source_sites import decide_for_site, linked_sites

@@ -7,7 +7,7 @@ from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.errors import write
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.server.state.engine.rows import read_row
 from rostra.server.state.membership.revoked import RestoreKey, RevokedKeys, RevokedRow
 from rostra.wire.errors import NoLeader, Timeout

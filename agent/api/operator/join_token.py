@@ -10,7 +10,7 @@ from rostra.agent.http.errors import write
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded
 from rostra.mesh.fields import Table
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.server.state.engine.rows import read_row
 from rostra.server.state.membership.join_token import JoinTokenRow, JoinTokens, RevokeJoinToken
 from rostra.wire.methods.members import JOIN_ATTEMPTS, JOIN_TOKEN_CREATE, JoinTokenRequest

@@ -23,7 +23,7 @@ from rostra.agent.http.reading.read_headers import age_headers
 from rostra.agent.http.reading.read_options import read_options
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.mesh.fields import Table
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.server.state.discovery.catalog import Nodes
 from rostra.server.state.engine.rows import AutopilotRow, NodeRow, read_row
 from rostra.server.state.membership.operator import COUNT_MAX, MILLISECONDS_MAX, Autopilot, SetAutopilot

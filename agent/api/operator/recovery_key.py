@@ -12,7 +12,7 @@ from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters, read_body
 from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded
 from rostra.mesh.fields import Table
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.wire.methods.backup import RECOVERY_KEY_SET, RECOVERY_KEY_STATUS, NewRecoveryKey, RecoveryKeyStatus
 
 _KEY = Table(fields(types.TEXT, "public_key replaces"))

@@ -12,7 +12,8 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from rostra.agent.cluster.interface import Servers
-from rostra.runtime.clocks.wall_clock import WallClock, show_time
+from rostra.runtime.clocks.timestamps import show_time
+from rostra.runtime.clocks.wall_clock import WallClock
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import conditions

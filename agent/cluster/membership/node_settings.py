@@ -25,11 +25,6 @@ from rostra.wire.values.address import host_port, split_optional_port
 FOUNDING_KEY = "founding.key"
 
 
-def api_socket(directory: str) -> Path:
-    """Return the path of the agent's local API socket in this data directory."""
-    return Path(directory) / "agent.sock"
-
-
 def server_settings(config: Config) -> dict[str, object]:
     """Return the settings for this node's server process; see `server/settings.py`."""
     advertise = config.advertise_addr or config.bind_addr

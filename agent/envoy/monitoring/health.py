@@ -31,7 +31,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH, TERMINATING
 from rostra.mesh.proxy_limits import CANCELLATIONS, OF_CAPACITY
 from rostra.runtime.clocks.ticks import next_tick
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.observability import log as _log
 from rostra.runtime.tls.validity import CLOCK_REMEDY

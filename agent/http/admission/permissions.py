@@ -12,11 +12,12 @@ from msgspec.structs import replace
 
 from rostra.acl.authorizer import DENIED, EVERYTHING, Authorizer
 from rostra.acl.refusal import refusal
-from rostra.agent.cluster.membership.node_settings import api_socket, data_dir
+from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.routing import Request, Route
 from rostra.agent.registration.proxy_choice import service_of
+from rostra.agent.settings.local_socket import api_socket
 from rostra.agent.settings.table import Config
 from rostra.runtime.consul_version import CURRENT
 from rostra.wire.errors import Denied

@@ -21,7 +21,8 @@ from rostra.acl.ambiguous_paths import ANY_PATH, CUT, DOT, ODD, ODD_OR_ENCODED, 
 from rostra.acl.equivalents import cases, denied_expression, denied_methods
 from rostra.acl.headers import compared_names
 from rostra.acl.identity import ServiceIdentity
-from rostra.acl.intention import ANY, HERE, Origin, applies, decide, qualified, split_source
+from rostra.acl.intention import ANY, HERE, Origin, applies, decide
+from rostra.acl.intention_marks import qualified, split_source
 from rostra.acl.permission import HttpIntention, plain_path, reads_path, with_fallback
 from rostra.agent.xds import shapes, spellings
 from rostra.agent.xds.authorization import headers, jwt_reasons, jwt_rules, preflights

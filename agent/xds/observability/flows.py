@@ -17,7 +17,7 @@ new value of `kind`. With linked sites, handshakes have other keys: see `of_hand
 
 from urllib.parse import quote
 
-from rostra.acl.intention import qualified
+from rostra.acl.intention_marks import qualified
 from rostra.agent.xds import proxy_protocol
 from rostra.agent.xds.authorization import jwt_reasons, jwt_rules
 from rostra.agent.xds.authorization.rules import FILTER, RULE

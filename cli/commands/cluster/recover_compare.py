@@ -6,7 +6,8 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rostra.acl.intention import Origin, qualified
+from rostra.acl.intention import Origin
+from rostra.acl.intention_marks import qualified
 from rostra.cli.api import Json, path
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command
 from rostra.cli.commands.cluster.recovery_key import KEY_FLAG

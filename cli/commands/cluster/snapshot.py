@@ -210,7 +210,7 @@ def opened_with_key(call: Call) -> Saved:
 
 
 def _verify(call: Call) -> None:
-    from rostra.runtime.clocks.wall_clock import show_time
+    from rostra.runtime.clocks.timestamps import show_time
     from rostra.server.backup.rebuild import Rebuild
     from rostra.server.state.membership.cluster_ca import trust_of
 

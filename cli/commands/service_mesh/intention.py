@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 from datetime import datetime
 
-from rostra.acl.intention import LOCAL_DENY, is_local_deny, qualified, split_source
+from rostra.acl.intention_marks import LOCAL_DENY, is_local_deny, qualified, split_source
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, CommandTable, Flag, deferred
 from rostra.cli.commands.shared import host_denies

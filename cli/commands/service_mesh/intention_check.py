@@ -4,7 +4,8 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
-from rostra.acl.intention import ANY, LOCAL_DENY, Origin, is_local_deny, split_source
+from rostra.acl.intention import ANY, Origin
+from rostra.acl.intention_marks import LOCAL_DENY, is_local_deny, split_source
 from rostra.acl.permission import HttpRequest
 from rostra.cli import findings
 from rostra.cli.api import ApiError, Client, path

@@ -14,13 +14,12 @@ from functools import partial
 from itertools import filterfalse, islice
 from typing import NamedTuple
 
-from rostra.acl.intention import split_source
+from rostra.acl.intention_marks import split_source
 from rostra.cli import diagnosis
 from rostra.cli.api import ApiError, Json, path
 from rostra.cli.command import FORMAT, Call, Command, CommandTable, Flag, deferred
-from rostra.cli.commands.service_mesh import mesh_sites
+from rostra.cli.commands.service_mesh import mesh_host_denies, mesh_sites
 from rostra.cli.commands.service_mesh.proxy import of_envoy, proxies_of
-from rostra.cli.commands.shared import host_denies
 from rostra.cli.commands.shared.local_agent import CONFIG_DIR_FLAG, with_own_token
 from rostra.cli.commands.shared.serving import refusals_in, status_of, usable_instances
 from rostra.cli.diagnosis import FAIL, NOT_APPLICABLE, NOTE, OK, SKIP, Result
@@ -188,7 +187,7 @@ def _of_proxy(call: Call, proxy: Json, only: str) -> Iterator[Result]:
     else:
         yield Result(SKIP, "catalog and health", f"the token lacks node:read on {proxy.get('Node')}", _OTHER_TOKEN)
     if proxy["Kind"] in ("connect-proxy", "terminating-gateway"):
-        yield from host_denies.notes(call, proxy["Service"] if proxy["Kind"] == "connect-proxy" else "")
+        yield from mesh_host_denies.notes(call, proxy["Service"] if proxy["Kind"] == "connect-proxy" else "")
     if proxy["Kind"] == "connect-proxy":
         yield from _of_sidecar(check, settings)
     elif check.is_offline:
@@ -472,7 +471,7 @@ def _of_offline_upstream(check: _Check, upstream: Json) -> Iterator[Result]:
     """Test an upstream as the proxy was last configured."""
     name = upstream["DestinationName"]
     source = check.proxy["Service"]
-    if denied := host_denies.failure(check.call.client, f"intention {source} => {name}", source, name):
+    if denied := mesh_host_denies.failure(check.call.client, f"intention {source} => {name}", source, name):
         yield denied._replace(status=NOTE)  # only this host's denies are known, so the call decides
     named = [one for one in check.proxy["Upstreams"] or () if one["Name"] == name]
     bound = [one for one in named if (one["Listener"] or {}).get("Port") == upstream.get("LocalBindPort")]
@@ -562,7 +561,7 @@ def _intention(check: _Check, destination: str, protocol: str) -> Iterator[Resul
     client = check.call.client
     source = check.proxy["Service"]
     title = f"intention {source} => {destination}"
-    if denied := host_denies.failure(client, title, source, destination):
+    if denied := mesh_host_denies.failure(client, title, source, destination):
         yield denied
         return
     pair = {"source": source, "destination": destination}

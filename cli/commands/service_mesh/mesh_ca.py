@@ -1,12 +1,15 @@
 """`rostra connect ca`: configures the mesh CA, rotates its root, and shows which nodes a rotation waits for."""
 
 from rostra.cli.api import path
-from rostra.cli.api_types import CaStatus
 from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag, Run
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, columns, say, tabbed_json
 from rostra.cli.rotation_progress import RotationProgress
 from rostra.runtime.parsing.inputs import read_json, read_pem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from rostra.cli.api_types import CaStatus
 
 _STATUS = path("connect", "ca", "status")
 _NAMED_MAX = 8

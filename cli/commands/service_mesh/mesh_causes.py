@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 
-from rostra.acl.intention import split_source
+from rostra.acl.intention_marks import split_source
 from rostra.cli.api import ApiError, Json, path
 from rostra.cli.command import Call
 from rostra.cli.commands.service_mesh import mesh_probes

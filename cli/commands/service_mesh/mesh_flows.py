@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote
 
-from rostra.acl.intention import split_source
+from rostra.acl.intention_marks import split_source
 from rostra.cli.api import Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.output import as_json, clear_screen, columns, flush, joined, note, say, warn

@@ -7,9 +7,9 @@ peer shares nothing but its exports, so the check names the command that continu
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from rostra.acl.intention import qualified
+from rostra.acl.intention_marks import qualified
 from rostra.cli.api import ApiError, Client, Json, path
-from rostra.cli.commands.shared import host_denies
+from rostra.cli.commands.service_mesh import mesh_host_denies
 from rostra.cli.diagnosis import FAIL, NOTE, OK, SKIP, Result
 from rostra.wire.values.shell import shell_words
 
@@ -233,7 +233,7 @@ def explained(
     client: Client, title: str, source: str, destination: str, request_path: str, datacenter: str = ""
 ) -> Result:
     """Ask a datacenter, by default this one, which intention decides about a call. Raises ApiError."""
-    if denied := host_denies.failure(client, title, source, destination, datacenter):
+    if denied := mesh_host_denies.failure(client, title, source, destination, datacenter):
         return denied
     call = {"source": source, "destination": destination, "path": request_path or None, "dc": datacenter or None}
     found = client.get(path("connect", "intentions", "explain"), call)

@@ -1,14 +1,11 @@
 """`rostra intention block|unblock|blocks`, and the host denies that other commands show."""
 
-from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
 
 from rostra.cli.api import ApiError, Client, Json, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
 from rostra.cli.commands.shared.local_agent import SOCKET_FLAG, as_root
-from rostra.cli.diagnosis import FAIL, NOTE, Result
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import columns, note, say, warn
 from rostra.wire.values.shell import shell_words
@@ -18,15 +15,16 @@ WITHOUT_SERVERS = (
     "without servers, run `rostra intention block SRC DST` as root on each host of DST,"
     " or the Ansible play rostra.rostra.block"
 )
-_PATH = path("connect", "host-denies")
+PATH = path("connect", "host-denies")
 _NODES_SHOWN_MAX = 8
 
 
-class Blocked(NamedTuple):
+class Blocked:
     """The host denies of one call. `applies` is false if the destination runs only on other hosts."""
 
-    rows: list[Json]
-    applies: bool
+    def __init__(self, rows: list[Json], applies: bool) -> None:
+        self.rows = rows
+        self.applies = applies
 
     @property
     def reason(self) -> str:
@@ -56,28 +54,10 @@ def blocked(call: Call, source: str, destination: str) -> Blocked | None:
         rows = _read(call, {"source": source, "destination": destination})["Denies"]
     except Failed:  # Consul lacks the route; any other error recurs in the caller's next request
         return None
-    return Blocked(rows, _runs_on(call.client, destination, {row["Node"] for row in rows})) if rows else None
+    return Blocked(rows, runs_on(call.client, destination, {row["Node"] for row in rows})) if rows else None
 
 
-def failure(client: Client, title: str, source: str, destination: str, datacenter: str = "") -> Result | None:
-    """Return the failed test of `rostra mesh check` for a call to which a host deny applies."""
-    with suppress(Failed):
-        rows = client.get(_PATH, {"source": source, "destination": destination, "dc": datacenter or None})["Denies"]
-        if rows and _runs_on(client, destination, {row["Node"] for row in rows}, datacenter):
-            found = Blocked(rows, True)
-            return Result(FAIL, title, found.reason, found.remedy)
-    return None
-
-
-def notes(call: Call, service: str) -> Iterator[Result]:
-    """Yield the note of `rostra mesh check` about the callers of a service that this host denies."""
-    with suppress(Failed):
-        if rows := call.client.get(_PATH, {"destination": service, "local": ""})["Denies"]:
-            found = Blocked(rows, True)
-            yield Result(NOTE, "host denies", found.reason, found.remedy)
-
-
-def _runs_on(client: Client, service: str, nodes: set[str], datacenter: str = "") -> bool:
+def runs_on(client: Client, service: str, nodes: set[str], datacenter: str = "") -> bool:
     """Return False only if all instances of a service are known to be on other nodes."""
     with suppress(Failed):
         instances = client.get(path("health", "connect", service), {"dc": datacenter or None})
@@ -93,10 +73,10 @@ def _read(call: Call, query: dict[str, str]) -> Json:
     is_read = False
     if own.address.startswith("unix://") and not own.datacenter:
         with suppress(ApiError):
-            local["Denies"] = own.get(_PATH, query | {"local": ""})["Denies"]
+            local["Denies"] = own.get(PATH, query | {"local": ""})["Denies"]
             is_read = True
     try:
-        found: Json = call.client.get(_PATH, query)
+        found: Json = call.client.get(PATH, query)
     except Failed:
         if is_read:
             return local
@@ -111,7 +91,7 @@ def _change(method: str, call: Call) -> int:
     query = {"source": source, "destination": destination, "force": "" if call.flags.get("force") else None}
     client = as_root(call).client
     with failing("Error changing the host deny"):
-        reply = client.request(method, _PATH, query, b"")
+        reply = client.request(method, PATH, query, b"")
         if reply.status == 403 and "only root" in reply.text:
             raise Failed(f"run this as root on the agent's host, with {SOCKET_FLAG}")
         result = client.decoded(reply)
@@ -130,7 +110,7 @@ def _change(method: str, call: Call) -> int:
 
 def _list(call: Call) -> None:
     with failing("Error listing the host denies"):
-        found = as_root(call).client.get(_PATH, {"local": ""}) if call["local"] else _read(call, {})
+        found = as_root(call).client.get(PATH, {"local": ""}) if call["local"] else _read(call, {})
     if not call.print_if_json(found):
         rows = [(row["Node"] or "(hidden)", row["SourceName"], row["DestinationName"]) for row in found["Denies"]]
         say(columns([("Node", "Source", "Destination"), *rows]) if rows else "No host denies are visible")

@@ -25,9 +25,9 @@ def with_own_token(call: Call, service: str) -> Call:
     Return `call` itself if it has a token or names another agent, or if this user may not read the agent's files.
     """
     given = call.flags.get("config-dir")
-    if call.client.secret or not (given or os.access(CONFIG_DIR, os.R_OK)):
+    if call.client.secret or not (given or _has_configuration()):
         return call
-    from rostra.agent.doctor.examine import read_configuration
+    from rostra.agent.config.in_force import read_configuration
 
     config, problems, _ = read_configuration([f"-config-dir={given or CONFIG_DIR}"])
     if config is None and given:
@@ -42,9 +42,9 @@ def as_root(call: Call) -> Call:
 
     Return `call` itself for another user or agent.
     """
-    if os.geteuid() != 0 or call.client.address.startswith("unix://") or not os.path.isdir(CONFIG_DIR):
+    if os.geteuid() != 0 or call.client.address.startswith("unix://") or not _has_configuration():
         return call
-    from rostra.agent.doctor.examine import read_configuration
+    from rostra.agent.config.in_force import read_configuration
 
     config = read_configuration([f"-config-dir={CONFIG_DIR}"])[0]
     if config is None or not (address := _socket_of(config, call)):
@@ -52,10 +52,18 @@ def as_root(call: Call) -> Call:
     return Call({**call.flags, "http-addr": address}, call.args, call.given)
 
 
+def _has_configuration() -> bool:
+    """Return whether this user finds any file in CONFIG_DIR. Without one, the slow loader need not be imported."""
+    try:
+        return bool(os.listdir(CONFIG_DIR))
+    except OSError:
+        return False
+
+
 def _socket_of(config: Config, call: Call) -> str:
     """Return the address of the agent's socket, or "" if it is unusable or the call names another agent."""
-    from rostra.agent.cluster.membership.node_settings import api_socket
-    from rostra.agent.doctor.host import listens
+    from rostra.agent.settings.local_socket import api_socket
+    from rostra.runtime.network.listeners import listens
 
     socket = api_socket(config.data_dir)
     address = f"unix://{socket}"
@@ -76,7 +84,7 @@ def _token_of(config: Config, service: str) -> str:
 
 def is_address_of(config: Config, url: str) -> bool:
     """Return whether the agent of this configuration serves its API at this URL."""
-    from rostra.agent.doctor.host import serves
+    from rostra.runtime.network.listeners import serves
 
     if url.startswith("unix://"):
         return False  # it is used as given

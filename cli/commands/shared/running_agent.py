@@ -20,7 +20,7 @@ ANSWER_S = 2.0
 
 def own_agent(config: Config, token: str) -> tuple[Client | None, bool]:
     """Return a client for this host's agent, and whether that runs an earlier release. It uses the private socket."""
-    from rostra.agent.cluster.membership.node_settings import api_socket
+    from rostra.agent.settings.local_socket import api_socket
 
     socket = api_socket(config.data_dir)
     if not os.access(socket, os.W_OK):

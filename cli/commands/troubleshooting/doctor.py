@@ -50,7 +50,8 @@ def _doctor(call: Call) -> int:
 
 
 def _examined(call: Call) -> int:
-    from rostra.agent.doctor.examine import gather, read_configuration
+    from rostra.agent.config.in_force import read_configuration
+    from rostra.agent.doctor.examine import gather
     from rostra.agent.doctor.findings import TESTS, examine
 
     if unknown := set(call["ignore"]) - {test.name for test in TESTS}:
@@ -203,8 +204,9 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
     not, because that variable often points to a remote server for use by other commands. For the same reason, the
     variable is not used while the agent is stopped.
     """
-    from rostra.agent.cluster.membership.node_settings import api_socket
-    from rostra.agent.doctor.host import holder, http_address, listens
+    from rostra.agent.doctor.host import holder, http_address
+    from rostra.agent.settings.local_socket import api_socket
+    from rostra.runtime.network.listeners import listens
 
     own = dict(flags)
     socket = api_socket(config.data_dir)
@@ -225,7 +227,7 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
 
 def _is_socket_of(config: Config, url: str) -> bool:
     """Return whether this URL names a Unix socket of the agent of this configuration."""
-    from rostra.agent.cluster.membership.node_settings import api_socket
+    from rostra.agent.settings.local_socket import api_socket
 
     if not url.startswith("unix://"):
         return False
@@ -237,7 +239,7 @@ def _is_socket_of(config: Config, url: str) -> bool:
 
 def _confirms_dns_settings(config: Config, client: Client) -> bool:
     """Return whether the agent reports that it serves DNS at the addresses and for the domain of `config`."""
-    from rostra.agent.doctor.host import serves
+    from rostra.runtime.network.listeners import serves
 
     try:
         reported = client.get(path("agent", "self"))["DebugConfig"]

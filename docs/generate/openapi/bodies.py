@@ -20,7 +20,7 @@ from docs.generate.openapi.schemas import (
 )
 from rostra.agent.api import config_entry, prepared_query, txn
 from rostra.agent.api.acl import policies, roles, tokens
-from rostra.agent.views import api_json
+from rostra.agent.views import filter_fields
 from rostra.mesh.entries import INTENTIONS, KINDS
 
 JSON = "application/json"
@@ -118,18 +118,18 @@ def each_route(value, routes: str) -> dict:
 
 
 def _catalog(schemas: Schemas) -> dict[str, Json]:
-    schemas.of_fields(api_json._UPSTREAM, "Upstream", Config=nullable(OBJECT))
-    schemas.of_fields(api_json._PROXY, "Proxy", Config=nullable(OBJECT), LocalServicePorts=array_of(OBJECT))
-    node = schemas.of_fields(api_json.NODE_FIELDS, "Node", **_INDEXES)
+    schemas.of_fields(filter_fields.UPSTREAM_FIELDS, "Upstream", Config=nullable(OBJECT))
+    schemas.of_fields(filter_fields.PROXY_FIELDS, "Proxy", Config=nullable(OBJECT), LocalServicePorts=array_of(OBJECT))
+    node = schemas.of_fields(filter_fields.NODE_FIELDS, "Node", **_INDEXES)
     service = schemas.of_fields(
-        api_json.SERVICE_FIELDS, "Service", **_INDEXES, **each(STRING, "Datacenter ContentHash")
+        filter_fields.SERVICE_FIELDS, "Service", **_INDEXES, **each(STRING, "Datacenter ContentHash")
     )
     marks = {"GuardedStatus": STRING, "FlapScore": {"type": "number"}}
     check = schemas.of_fields(
-        api_json.CHECK_FIELDS, "Check", Definition=schemas.name("CheckTarget", OBJECT), **marks, **_INDEXES
+        filter_fields.CHECK_FIELDS, "Check", Definition=schemas.name("CheckTarget", OBJECT), **marks, **_INDEXES
     )
-    instance = schemas.of_fields(api_json.INSTANCE_FIELDS, "Instance", Guarded=BOOLEAN)
-    listed = schemas.of_fields(api_json.CATALOG_SERVICE_FIELDS, "CatalogService", **_INDEXES)
+    instance = schemas.of_fields(filter_fields.INSTANCE_FIELDS, "Instance", Guarded=BOOLEAN)
+    listed = schemas.of_fields(filter_fields.CATALOG_SERVICE_FIELDS, "CatalogService", **_INDEXES)
     on_node = schemas.object("NodeServices", {"Node": node, "Services": map_of(service)})
     health = {"AggregatedStatus": STRING, "Service": nullable(service), "Checks": nullable(array_of(check))}
     health = schemas.object("LocalHealth", health)
@@ -210,7 +210,7 @@ def _acl(schemas: Schemas) -> dict[str, Json]:
 
 def _mesh(schemas: Schemas) -> dict[str, Json]:
     more = each(STRING, "CreatedAt UpdatedAt Hash OpenConnections") | {"Permissions": array_of(OBJECT), "JWT": ANY}
-    intention = schemas.of_fields(api_json.INTENTION_FIELDS, "Intention", **more, **_INDEXES)
+    intention = schemas.of_fields(filter_fields.INTENTION_FIELDS, "Intention", **more, **_INDEXES)
     texts = "SerialNumber CertPEM PrivateKeyPEM Service ServiceURI ValidAfter ValidBefore"
     return {
         **each_route(intention, "GET connect/intentions/exact, GET connect/intentions/{intention}"),

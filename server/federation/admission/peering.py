@@ -14,7 +14,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from rostra.acl.authorizer import Authorizer
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.concurrency.slices import SLICE_ROWS, each_in_slices, next_slice
 from rostra.runtime.observability.log import get
 from rostra.runtime.tls.link_token import CHARS_MAX, PREFIX, LinkToken, parse_link_token, token_ca

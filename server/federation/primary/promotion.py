@@ -4,7 +4,7 @@ import asyncio
 import uuid
 from contextlib import suppress
 
-from rostra.runtime.clocks.wall_clock import show_time
+from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability.log import get
 from rostra.server.federation.link.connections import LinkConnections

@@ -10,7 +10,7 @@ log indexes.
 from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple
 
-from rostra.acl.intention import is_local_deny
+from rostra.acl.intention_marks import is_local_deny
 from rostra.wire.feature_level import FIRST_LEVEL, Since
 
 

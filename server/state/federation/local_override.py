@@ -13,7 +13,8 @@ from typing import Annotated, ClassVar, NamedTuple, cast
 from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.intention import ANY, split_source
+from rostra.acl.intention import ANY
+from rostra.acl.intention_marks import split_source
 from rostra.server.state import replay_rules
 from rostra.server.state.access.acl import ANONYMOUS, TokenRow, begun, permissions_changed
 from rostra.server.state.engine.effects import OverridesChanged

@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.intention import split_source
+from rostra.acl.intention_marks import split_source
 from rostra.mesh.entries import KINDS
 from rostra.server.state.engine.cursors import scan_prefix
 from rostra.server.state.engine.pacing import paced

@@ -8,7 +8,7 @@ from typing import Annotated, NamedTuple
 from sortedcontainers import SortedList
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.intention import qualified
+from rostra.acl.intention_marks import qualified
 from rostra.mesh.entries import INTENTIONS, KINDS
 from rostra.server.state.engine.resource import Table
 from rostra.server.state.engine.watch_keys import after_prefix

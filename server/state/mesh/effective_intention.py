@@ -11,7 +11,8 @@ that under the usual ranking:
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 
-from rostra.acl.intention import ANY, LOCAL_DENY, precedence
+from rostra.acl.intention import ANY, precedence
+from rostra.acl.intention_marks import LOCAL_DENY
 from rostra.server.state.engine.cursors import merge
 from rostra.server.state.engine.resource import Pair
 from rostra.server.state.engine.rows import IntentionRow

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
 from rostra.acl.authorizer import Authorizer
-from rostra.acl.intention import ANY, precedence, split_source
+from rostra.acl.intention import ANY, precedence
+from rostra.acl.intention_marks import split_source
 from rostra.acl.permission import connection_action
 from rostra.mesh.entries import CHARS_MAX, INTENTIONS, checked, size_of, size_problems
 from rostra.mesh.graph import missing_providers

@@ -7,7 +7,7 @@ from copy import deepcopy
 from random import Random
 from typing import Any
 
-from rostra.agent.config.check_entries import errors_of_new_write, read_entry
+from rostra.agent.entries.validation import errors_of_new_write, read_entry
 from rostra.mesh import entries, fields, proxy_config
 from rostra.mesh.entries import KINDS, key_of
 from rostra.mesh.fields import Json

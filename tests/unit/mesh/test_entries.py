@@ -8,7 +8,7 @@ import jsonschema
 import pytest
 
 from docs.generate import entries_page
-from rostra.agent.config.check_entries import read_entry
+from rostra.agent.entries.validation import read_entry
 from rostra.mesh import fields
 from rostra.mesh.entries import KINDS, decode, key_of, schema, show
 from rostra.mesh.fields import Decoder, dotted

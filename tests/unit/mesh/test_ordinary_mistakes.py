@@ -12,7 +12,7 @@ from rostra.acl.lost_restrictions import lost_restrictions
 from rostra.acl.permission import HttpRequest, decide_request
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import NAMED, SINGLE, BadRule, read_rules
-from rostra.agent.config.check_entries import errors_of_new_write, read_entry
+from rostra.agent.entries.validation import errors_of_new_write, read_entry
 from rostra.mesh.kinds.extensions import extensions_in
 from rostra.mesh.kinds.intentions import intentions_of
 from rostra.runtime.parsing.hcl import SyntaxProblem, parse_entries

@@ -6,11 +6,11 @@ import pytest
 
 from docs.generate import support_page
 from rostra.agent import config
-from rostra.agent.config.check_entries import errors_of_new_write, read_entry
 from rostra.agent.definitions.definition import parse_service
 from rostra.agent.definitions.proxy_kinds import TAKES_HATCHES, uses_envoy
 from rostra.agent.definitions.proxy_support import ProxySettings, unapplied_in_registration
 from rostra.agent.definitions.schema import PROXY
+from rostra.agent.entries.validation import errors_of_new_write, read_entry
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import KINDS, checked
 from rostra.mesh.fields import Field, Subfield, Table, Text

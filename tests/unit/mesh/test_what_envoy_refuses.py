@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.config.check_entries import errors_of_new_write, read_entry
+from rostra.agent.entries.validation import errors_of_new_write, read_entry
 from rostra.mesh.expressions import error_in, widened
 from rostra.mesh.kinds.extensions import EXT_AUTHZ
 from rostra.mesh.lint import remarks

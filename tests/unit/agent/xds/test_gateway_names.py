@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from rostra.agent.config.check_entries import read_entry
+from rostra.agent.entries.validation import read_entry
 from rostra.agent.xds.resources import Compiler
 from rostra.agent.xds.shapes import LISTENERS, ROUTES
 from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Traffic

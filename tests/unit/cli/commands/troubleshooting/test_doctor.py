@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.doctor import examine, host
+from rostra.agent.config import in_force
+from rostra.agent.doctor import host
 from rostra.agent.doctor.facts import Process
 from rostra.cli.commands.troubleshooting import doctor
 from rostra.runtime.tls.secret import generate_secret
@@ -125,8 +126,8 @@ def test_defaults_are_assumed_only_if_the_agent_at_the_default_address_confirms_
     changed: dict[str, object],
     is_skipped: bool,
 ) -> None:
-    defaults = examine.read_configuration(["-dev", f"-http-port={agent.address.rpartition(':')[2]}", "-dns-port=-1"])
-    monkeypatch.setattr(examine, "read_configuration", lambda _: defaults)
+    defaults = in_force.read_configuration(["-dev", f"-http-port={agent.address.rpartition(':')[2]}", "-dns-port=-1"])
+    monkeypatch.setattr(in_force, "read_configuration", lambda _: defaults)
     monkeypatch.setattr(host, "ask_resolver", lambda _: None)
     monkeypatch.setattr(doctor, "CONFIG_DIR", str(tmp_path))
     reported = {"DNSPort": -1, "DNSDomain": "consul.", "DNSAddrs": []} | changed

@@ -3,7 +3,8 @@ from itertools import product
 
 import pytest
 
-from rostra.acl.intention import KEEP, LOCAL_DENY, decide
+from rostra.acl.intention import KEEP, decide
+from rostra.acl.intention_marks import LOCAL_DENY
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.rules import Grant
 from rostra.server.node.authorizers import AclSettings, TokenAuthorizers, TokenBlocked, secret_hash

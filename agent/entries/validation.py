@@ -14,8 +14,7 @@ from collections.abc import Container, Iterator
 from itertools import islice
 from urllib.parse import urlsplit
 
-from rostra.agent.views.api_json import INSTANCE_FIELDS
-from rostra.agent.xds import shapes
+from rostra.agent.views.filter_fields import INSTANCE_FIELDS
 from rostra.agent.xds.filters import key_formats
 from rostra.mesh import expressions
 from rostra.mesh.entries import Decoded, decode, expressions_of
@@ -25,7 +24,6 @@ from rostra.mesh.ineffective import newly_ineffective
 from rostra.mesh.kinds.defaults import config_errors
 from rostra.mesh.proxy_config import PROXY, respelled
 from rostra.mesh.unapplied import never_applied, refusals, with_protocol_key
-from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.parsing.filter import compiled
 from rostra.wire.errors import BadRequest
 
@@ -43,21 +41,13 @@ def read_entry(given: object, ignored: list[Path] | None = None) -> Decoded:
     """
     decoder = Decoder(ignored)
     decoded = decode(given, decoder)
-    for _ in _judge(decoded.entry, decoder):
+    for _ in validation_steps(decoded.entry, decoder):
         pass
-    return _normalized(decoded)
+    return normalized(decoded)
 
 
-async def read_entry_in_slices(given: object, ignored: list[Path] | None = None) -> Decoded:
-    """Decode and validate an entry like `read_entry`, but yield to the event loop between the slow validation steps."""
-    decoder = Decoder(ignored)
-    decoded = decode(given, decoder)
-    for _ in _judge(decoded.entry, decoder):
-        await next_slice()
-    return _normalized(decoded)
-
-
-def _normalized(decoded: Decoded) -> Decoded:
+def normalized(decoded: Decoded) -> Decoded:
+    """Return a validated entry in the form in which it is stored."""
     return decoded if decoded.errors else Decoded(with_protocol_key(decoded.entry), [])
 
 
@@ -98,6 +88,8 @@ def _rejected_by_envoy(entry: Json) -> dict[str, FieldError]:
 
 def _too_many_headers(route: Json) -> Iterator[tuple[str, FieldError]]:
     for i, rule in enumerate(route.get("Rules", ())):
+        from rostra.agent.xds import shapes  # it is slow to import, and only routes have rules
+
         for service in rule.get("Services", ()):
             changes = [
                 [change for holder in (rule, service) for change in holder.get(side, {}).get("Headers", ())]
@@ -108,7 +100,8 @@ def _too_many_headers(route: Json) -> Iterator[tuple[str, FieldError]]:
                 yield repr(changes), FieldError(message, ("Rules", i))
 
 
-def _judge(entry: Json, decoder: Decoder) -> Iterator[None]:
+def validation_steps(entry: Json, decoder: Decoder) -> Iterator[None]:
+    """Add the errors of a decoded entry to `decoder`, and yield before each slow step."""
     yield
     if entry.get("Kind") == "inline-certificate" and not decoder.errors:
         decoder.errors += _of_certificate(entry)
