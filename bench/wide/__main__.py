@@ -7,8 +7,7 @@ import argparse
 import os
 import sys
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
 from itertools import cycle
 from pathlib import Path
 
@@ -48,7 +47,7 @@ def main() -> int:
     started = time.monotonic()
     with (options.out / "wide.jsonl").open("w") as lines:
         for size in sizes:
-            with _deployments(sides, SCALES[size]) as deployments:
+            with deployed(sides, SCALES[size]) as deployments:
                 for row in selected:
                     results.append(measure(row, size, deployments, effort))
                     print(report.json_line(results[-1]), file=lines, flush=True)
@@ -84,16 +83,6 @@ def _sides(rostra: Path, selected: Sequence[Row]) -> list[Side]:
     if any(row.is_shared for row in selected):
         sides.append(Side("Consul", programs.find("consul"), theirs, is_consul=True))
     return sides
-
-
-@contextmanager
-def _deployments(sides: Sequence[Side], scale: int) -> Iterator[list[Deployment]]:
-    with ExitStack() as stack:
-        # Consul starts first, so that it stores its coordinates while Rostra loads.
-        deployments = [stack.enter_context(deployed(side, scale)) for side in reversed(sides)]
-        for deployment in deployments:
-            deployment.wait_for_coordinates(scale)
-        yield deployments[::-1]
 
 
 def _report(results: Sequence[Result], clock: Clock, heading: str, directory: Path) -> None:

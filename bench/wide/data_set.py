@@ -33,9 +33,10 @@ def load_catalog_and_keys(cluster: ComparedCluster, scale: int) -> None:
 def other_objects(scale: int) -> Iterator[Http]:
     """Yield the requests that create all other objects. They follow the named objects and the catalog."""
     for number in range(OTHERS * scale):
+        yield put("coordinate/update", Node=_node(number)["Node"], Coord=_coordinate(number))
+    for number in range(OTHERS * scale):
         name = f"other{number:04}"
         service = teams.service(number + 2)
-        yield put("coordinate/update", Node=_node(number)["Node"], Coord=_coordinate(number))
         yield put("acl/policy", Name=name, Rules=f'key_prefix "{name}/" {{ policy = "write" }}')
         yield put("acl/role", Name=name, Policies=[{"Name": name}])
         yield put("acl/token", Policies=[{"Name": name}])

@@ -1,8 +1,10 @@
 """One product's server and client agent, loaded with the data of one size."""
 
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from bench.compare.cluster import PATIENCE_S, ComparedCluster, running_cluster
 from bench.compare.side import Side
@@ -45,23 +47,34 @@ class Deployment:
             pass
         return cpu_s(self.pids)
 
-    def wait_for_coordinates(self, scale: int) -> None:
-        """Wait until the data is complete. Consul stores coordinates only every 5 s."""
-        agent = self.cluster.fleet.clients[0]
-        count = data_set.OTHERS * scale + len(objects.LOCATED_NODES)
-        eventually("the coordinates", PATIENCE_S, lambda: len(agent.get("/v1/coordinate/nodes")) >= count, every_s=0.2)
+
+@contextmanager
+def deployed(sides: Sequence[Side], scale: int) -> Iterator[list[Deployment]]:
+    """Start a cluster for each side, and load them at the same time."""
+    with ExitStack() as stack:
+        deployments = [stack.enter_context(_started(side)) for side in sides]
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(partial(_load, scale=scale), deployments))
+        yield deployments
 
 
 @contextmanager
-def deployed(side: Side, scale: int) -> Iterator[Deployment]:
+def _started(side: Side) -> Iterator[Deployment]:
     with running_cluster(side.program, side.network, is_consul=side.is_consul, servers=1) as cluster:
         agent = cluster.fleet.clients[0]
         directory = cluster.fleet.directory / "commands"
         directory.mkdir()
         variables = objects.NAMES | {"server_address": cluster.leader().address, "management_token": agent.token}
         with closing(Client(agent, directory)) as caller, closing(Client(agent, directory)) as operator:
-            data_set.load_catalog_and_keys(cluster, scale)
-            own_setup = () if side.is_consul else objects.OWN_SETUP
-            for step in (*objects.SETUP, *data_set.other_objects(scale), *own_setup):
-                operator.send(step, variables, agent.token)
             yield Deployment(side, cluster, cluster.pids(), variables, caller, operator)
+
+
+def _load(deployment: Deployment, scale: int) -> None:
+    data_set.load_catalog_and_keys(deployment.cluster, scale)
+    own_setup = () if deployment.side.is_consul else objects.OWN_SETUP
+    for step in (*objects.SETUP, *data_set.other_objects(scale), *own_setup):
+        deployment.operator.send(step, deployment.variables, deployment.management_token)
+    # Consul stores coordinates only every 5 s.
+    agent = deployment.cluster.fleet.clients[0]
+    count = data_set.OTHERS * scale + len(objects.LOCATED_NODES)
+    eventually("the coordinates", PATIENCE_S, lambda: len(agent.get("/v1/coordinate/nodes")) >= count, every_s=0.2)

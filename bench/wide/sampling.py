@@ -44,24 +44,28 @@ class Sample:
 
 
 def measure(row: Row, size: str, deployments: Sequence[Deployment], effort: Effort) -> Result:
-    """Time a row on each side that has it, after one sample as a warm-up. A failure is part of the result."""
+    """Time a row on each side that has it. A failure is part of the result.
+
+    One further sample comes first, as a warm-up. Commands take too long for that, and rely on the median.
+    """
     sides = [one for one in deployments if row.is_shared or not one.side.is_consul]
     samples: dict[str, list[Sample]] = {one.side.name: [] for one in sides}
     ends = time.monotonic() + effort.row_s
-    for number in range(effort.samples + 1):
-        if number > SAMPLES_MIN and time.monotonic() > ends:
+    warm_ups = 0 if row.mode is Mode.COMMAND else 1
+    for one in sides:
+        _reconnect(one)
+    for number in range(warm_ups + effort.samples):
+        if number >= warm_ups + SAMPLES_MIN and time.monotonic() > ends:
             break
         fresh = fresh_variables(next(_numbers))
         for one in sides:
             try:
-                if number == 0:
-                    _reconnect(one)
                 samples[one.side.name].append(take_sample(row, one, fresh))
             except OutOfTime:
                 raise
             except Failure as e:
                 return Result(row, size, failure=f"{one.side.name}: {e}")
-    return Result(row, size, *(_timing(taken[1:]) for taken in samples.values()))
+    return Result(row, size, *(_timing(taken[warm_ups:]) for taken in samples.values()))
 
 
 def take_sample(row: Row, deployment: Deployment, fresh: Variables) -> Sample:

@@ -115,6 +115,7 @@ SETUP: tuple[Http, ...] = (
     post("connect/intentions", SourceName="$source", DestinationName="$service", Action="allow").keeping(
         intention="ID"
     ),
+    post("connect/intentions", SourceName="$source", DestinationName="external", Action="allow"),
     post("query", Name="$query_name", Service={"Service": "$small_service"}).keeping(query="ID"),
     post("query", Name="large", Service={"Service": "$service"}),
     put("kv/$key", "value"),

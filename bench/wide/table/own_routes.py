@@ -52,7 +52,7 @@ READS = (
     ),
     *reads(changes.INTENTION, f"connect/intentions/exact?{_PAIR}"),
     *reads(changes.ALLOWED, "connect/intentions/explain?source=external&destination=$service"),
-    *reads(changes.ALLOWED, "internal/ui/service-topology/$service?kind="),
+    *reads(changes.INGRESS_COUNT, "internal/ui/service-topology/$small_service?kind="),
     *reads(changes.NEW_SERVICE, "internal/page/services"),
     *reads(changes.SERVICE_COUNT, "internal/page/totals", "internal/ui/catalog-overview", "operator/usage"),
     *reads(changes.SMALL_ADDRESS, "agent/dns/$dns_name"),
