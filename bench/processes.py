@@ -282,10 +282,11 @@ def cpu_s(pids: Iterable[int]) -> float:
 def is_running(pids: Iterable[int]) -> bool:
     """Return whether a thread of these processes runs, waits for a core or waits for the disk."""
     for pid in pids:
-        for thread in os.listdir(f"/proc/{pid}/task"):
-            with suppress(OSError), open(f"/proc/{pid}/task/{thread}/stat", "rb", buffering=0) as file:
-                if file.read(256).rpartition(b") ")[2].startswith((b"R", b"D")):
-                    return True
+        with suppress(OSError):  # the process or a thread has exited
+            for thread in os.listdir(f"/proc/{pid}/task"):
+                with open(f"/proc/{pid}/task/{thread}/stat", "rb", buffering=0) as file:
+                    if file.read(256).rpartition(b") ")[2].startswith((b"R", b"D")):
+                        return True
     return False
 
 

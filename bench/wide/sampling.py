@@ -23,7 +23,7 @@ _BATCH_S_MAX = 0.02
 _NEW_TOKEN = put("acl/token", Policies=[{"Name": "caller"}], ServiceIdentities=[{"ServiceName": "$new"}]).keeping(
     caller_token="SecretID", new_token_id="AccessorID"
 )
-#: Makes the client agent and the server resolve a token. No row reads this key.
+#: Makes the client agent and the server resolve a token, so that a first read does not pay for that.
 _RESOLVE_TOKEN = (get("agent/service/$service_id"), get("kv/resolve"))
 _numbers = count()
 

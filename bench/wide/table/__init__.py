@@ -6,5 +6,7 @@
 - A *case* is the step to time, with the steps that prepare it and clean up after it.
 
 `cases.all_cases()` returns the table. To run a case, send `objects.SETUP` and `objects.OWN_SETUP` once, and fill each
-step with `objects.NAMES`, `steps.fresh_variables` and the values that earlier steps keep.
+step with `objects.NAMES`, `steps.fresh_variables` and the values that earlier steps keep. The program that runs the
+cases provides `$server_address` and `$management_token`, and may replace the node names `$client` and `$server`.
+The timed step uses `$caller_token`, and all other steps use a management token.
 """

@@ -6,7 +6,7 @@ from bench.compare import teams
 from bench.wide.table.steps import Http, Variables, post, put
 from tests.support.generated import jwt
 
-#: The variables that need no request. `$service` has an instance on every node, and `$small_service` has three.
+#: The variables that need no request. With the bulk data, `$service` is on every node, and `$small_service` on three.
 NAMES: Variables = {
     "client": "c1",
     "server": "s1",
@@ -33,8 +33,6 @@ NAMES: Variables = {
     "dns_name": f"{teams.service(1)}.service.consul",
     "jwt": jwt.TOKEN,
 }
-#: The variables that describe the cluster. The program that runs the cases provides them.
-CLUSTER_VARIABLES = ("server_address", "management_token")
 
 NODE_ADDRESS = "127.61.0.1"
 RULES = 'key_prefix "jobs/" { policy = "read" }'
