@@ -29,7 +29,8 @@ from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.resource import Pair
 from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow, read_row
 from rostra.server.state.mesh.gateway import GatewayInstances
-from rostra.wire.conventions.serving import MESH_SELECTIONS, USABLE, MeshRule
+from rostra.wire.conventions.mesh_rule import MeshRule
+from rostra.wire.conventions.serving import MESH_SELECTIONS, USABLE
 from rostra.wire.errors import BadRequest
 
 _SERVICE_ID = CheckRow._fields.index("service_id")

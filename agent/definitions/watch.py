@@ -5,19 +5,32 @@ Consul's.
 """
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 
-class Watch(NamedTuple):
+class Watch:
     """The blocking query of one watch. `parts` is its path below `/v1/`, and `title` a label such as `key a/b`."""
 
-    type: str
-    title: str
-    parts: tuple[str, ...]
-    query: dict[str, Any]
-    datacenter: str
-    token: str
-    is_stale: bool
+    def __init__(
+        self,
+        type: str,
+        title: str,
+        parts: tuple[str, ...],
+        query: dict[str, Any],
+        datacenter: str,
+        token: str,
+        is_stale: bool,
+    ) -> None:
+        self.type = type
+        self.title = title
+        self.parts = parts
+        self.query = query
+        self.datacenter = datacenter
+        self.token = token
+        self.is_stale = is_stale
 
     def shown(self, answer: Any) -> object:
         """Convert a response's JSON to the handler's input. None stands for a missing key (404)."""
@@ -27,10 +40,11 @@ class Watch(NamedTuple):
         return rows[0] if self.type == "key" else rows
 
 
-class _Type(NamedTuple):
-    path: str
-    needs: str = ""  # the parameter that ends the path
-    takes: tuple[str, ...] = ()
+class _Type:
+    def __init__(self, path: str, needs: str = "", takes: tuple[str, ...] = ()) -> None:
+        self.path = path
+        self.needs = needs  # the parameter that ends the path
+        self.takes = takes
 
 
 TYPES = {
@@ -55,7 +69,8 @@ def read_watch(given: Mapping[str, Any]) -> Watch:
         raise ValueError("Watch type must be specified")
     if name not in TYPES:
         raise ValueError(f"Unsupported watch type: {name}; the types are {', '.join(TYPES)}")
-    path, needs, takes = TYPES[name]
+    needs = TYPES[name].needs
+    takes = TYPES[name].takes
     said = {key for key, value in given.items() if value}
     if unknown := sorted(said - _OF_ALL - {needs, *takes}):
         known = ", ".join(filter(None, (needs, *takes))) or "none"
@@ -64,7 +79,7 @@ def read_watch(given: Mapping[str, Any]) -> Watch:
         raise ValueError(f"Must specify a single {needs} to watch")
     if {"service", "state"} <= said:
         raise ValueError("Cannot specify service and state")
-    parts = path.split()
+    parts = TYPES[name].path.split()
     query: dict[str, Any] = {}
     if needs:
         parts.append(given[needs])

@@ -20,7 +20,7 @@ from rostra.mesh.kinds.routing import CLOSE_STALE
 from rostra.mesh.proxy_config import config_of, relays_tcp
 from rostra.server.state.discovery.health import ServiceInstances
 from rostra.server.state.engine.rows import NodeRow, ServiceRow
-from rostra.wire.conventions.serving import MeshRule
+from rostra.wire.conventions.mesh_rule import MeshRule
 
 #: The `endpoints` and the `switchover` of an `Outbound`.
 ChainEndpoints = tuple[dict[str, Priorities], Switchover | None]

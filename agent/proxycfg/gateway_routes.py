@@ -37,7 +37,7 @@ from rostra.server.state.federation.exports import NEVER_EXPORTED
 from rostra.server.state.federation.imported import ImportedGateways
 from rostra.server.state.federation.mesh_gateway import MeshGateways, MeshInstances, SiteExports, SiteExportsRow
 from rostra.server.state.mesh.config_entry import ConfigEntries
-from rostra.wire.conventions.serving import DEFAULT_RULE, MeshRule
+from rostra.wire.conventions.mesh_rule import DEFAULT_RULE, MeshRule
 from rostra.wire.values.address import is_address
 
 #: The limit on the size of a gateway's destinations as JSON, which must fit into a snapshot with its other parts.

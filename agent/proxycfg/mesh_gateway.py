@@ -41,7 +41,7 @@ from rostra.runtime.observability import log as _log
 from rostra.runtime.observability.tracebacks import describe
 from rostra.runtime.process.weak import weakly
 from rostra.server.state.mesh.ca import Roots
-from rostra.wire.conventions.serving import MeshRule
+from rostra.wire.conventions.mesh_rule import MeshRule
 from rostra.wire.errors import BadRequest, Denied, Internal, RostraError, Timeout
 
 if TYPE_CHECKING:

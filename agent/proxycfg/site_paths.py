@@ -25,7 +25,7 @@ from rostra.server.state.federation.imported import (
 from rostra.server.state.federation.link import LinkRow, Links
 from rostra.server.state.federation.mesh_gateway import MeshGateways
 from rostra.server.state.federation.site_trust import SiteTrustRow, SiteTrusts
-from rostra.wire.conventions.serving import DEFAULT_RULE, MeshRule
+from rostra.wire.conventions.mesh_rule import DEFAULT_RULE, MeshRule
 from rostra.wire.values.address import host_port
 from rostra.wire.values.durations import parse_duration
 

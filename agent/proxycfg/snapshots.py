@@ -93,8 +93,8 @@ from rostra.server.state.mesh.authority import Holder
 from rostra.server.state.mesh.ca import Roots
 from rostra.server.state.mesh.config_entry import ConfigEntries
 from rostra.server.state.mesh.intention import IntentionsFor
+from rostra.wire.conventions.mesh_rule import DEFAULT_RULE, MeshRule
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
-from rostra.wire.conventions.serving import DEFAULT_RULE, MeshRule
 from rostra.wire.errors import BadRequest, Denied, Internal, NotFound, RostraError, Timeout
 
 if TYPE_CHECKING:

@@ -16,7 +16,8 @@ from rostra.runtime.observability.tracebacks import describe
 from rostra.runtime.parsing.filter import compiled
 from rostra.server.state.discovery.prepared_query import QueryRow
 from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow
-from rostra.wire.conventions.serving import DEFAULT_RULE, MeshRule, worst_status
+from rostra.wire.conventions.mesh_rule import DEFAULT_RULE, MeshRule
+from rostra.wire.conventions.serving import worst_status
 
 # Fields are read by position, for speed: a thousand instances have thousands of rows.
 _STATUS = CheckRow._fields.index("status")

@@ -61,7 +61,7 @@ from rostra.server.state.federation.imported import ImportedChain, ImportedGatew
 from rostra.server.state.federation.mesh_gateway import MeshGateways
 from rostra.server.state.mesh.config_entry import ChainEntries, ConfigEntries
 from rostra.server.state.mesh.gateway import GatewayInstances
-from rostra.wire.conventions.serving import DEFAULT_RULE, MeshRule
+from rostra.wire.conventions.mesh_rule import DEFAULT_RULE, MeshRule
 from rostra.wire.errors import BadRequest
 from rostra.wire.values.durations import MILLISECOND, parse_duration
 

@@ -20,7 +20,8 @@ from rostra.server.state.engine.rows import (
     is_maintenance,
     read_row,
 )
-from rostra.wire.conventions.serving import MeshRule, serves
+from rostra.wire.conventions.mesh_rule import MeshRule
+from rostra.wire.conventions.serving import serves
 
 #: Maximum length of the quoted first line of a check's output.
 OUTPUT_CHARS_SHOWN = 200

@@ -6,7 +6,7 @@ inputs have changed.
 
 from collections.abc import Callable, Iterator
 
-from rostra.agent.xds import bootstrap, defaults, proxy_protocol, tls
+from rostra.agent.xds import bootstrap, defaults, proxy_protocol, site_trust, tls
 from rostra.agent.xds.filters import forwarded, older_connections, open_connections
 from rostra.agent.xds.filters.envoy_extensions import Extensions, extend
 from rostra.agent.xds.listeners import gateways, mesh_gateway, sidecar, terminating
@@ -134,7 +134,7 @@ def _parts(s: ProxySnapshot, traffic: Traffic) -> Iterator[_Part]:
     yield "the leaf", tls.add_leaf, (s.service, s.leaf)
     yield "the roots", tls.add_roots, ("roots", s.roots)
     for site in s.sites:
-        yield f"the roots of {site.name}", tls.add_site_roots, (site,)
+        yield f"the roots of {site.name}", site_trust.add_site_roots, (site,)
     if traffic.has_pages:
         yield "the pages of counters", bootstrap.add_pages, (own.config,)
     if traffic.kind == TERMINATING:

@@ -10,10 +10,9 @@ from hashlib import blake2b
 
 from rostra.acl.identity import trust_domain_of
 from rostra.agent.xds.protections import protective
-from rostra.agent.xds.shapes import BY_ADS, SECRETS, Compiled, Own, extension, some, typed
-from rostra.connect_proxy.snapshot import Leaf, Site
+from rostra.agent.xds.shapes import BY_ADS, SECRETS, Compiled, Own, extension, some
+from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
-from rostra.runtime.tls.anchors import anchor, is_self_issued
 from rostra.wire.values.address import is_address
 from rostra.wire.values.ciphers import CIPHERS
 
@@ -36,37 +35,8 @@ def add_roots(compiled: Compiled, name: str, roots: Iterable[str], accepted: Ite
 
     If `accepted` is not empty, the peer's SPIFFE ID must also satisfy one of those matchers.
     """
-    trust = {"trusted_ca": {"inline_string": "\n".join(roots)}} | _names("URI", accepted)
+    trust = {"trusted_ca": {"inline_string": "\n".join(roots)}} | name_matchers("URI", accepted)
     return compiled.add(SECRETS, name, {"validation_context": trust})
-
-
-def add_site_roots(compiled: Compiled, site: Site) -> None:
-    """Add the secret with which `to_mesh` verifies the servers of a linked site.
-
-    The roots are copied as anchors, so that Envoy parses only the fields that this site's servers have validated.
-    """
-    add_roots(compiled, f"roots:{site.trust_domain}", [anchor(pem, ()) for pem in site.roots])
-
-
-def add_trust_domains(
-    compiled: Compiled, name: str, roots: Iterable[str], sites: Iterable[Site], accepted: Iterable[Json]
-) -> str:
-    """Add a secret as `add_roots` does, which also trusts each site's roots for that site's trust domain.
-
-    Envoy's SPIFFE validator chooses the roots by a certificate's first URI, but matchers accept any of its URIs. So the
-    roots of other sites are given as anchors whose name constraints cover every URI. Unlike the default validator, this
-    one accepts only self-issued roots.
-    """
-    bundles = {compiled.own.trust_domain: [pem if is_self_issued(pem) else anchor(pem, ()) for pem in roots]}
-    bundles |= {site.trust_domain: [anchor(pem, (site.trust_domain,)) for pem in site.roots] for site in sites}
-    domains = [
-        {"name": domain, "trust_bundle": {"inline_string": "\n".join(pems)}}
-        for domain, pems in bundles.items()
-        if any(pems)
-    ]
-    config = typed("transport_sockets.tls.v3.SPIFFECertValidatorConfig", trust_domains=domains)
-    trust = {"custom_validator_config": {"name": "envoy.tls.cert_validator.spiffe", "typed_config": config}}
-    return compiled.add(SECRETS, name, {"validation_context": trust | _names("URI", accepted)})
 
 
 def protect_callers(compiled: Compiled, name: str) -> None:
@@ -104,7 +74,7 @@ def to_mesh(own: Own, sni: str, identity: str) -> Json:
         "tls_params": _parameters(own.mesh.get("TLS", {}).get("Outgoing", {})),
         "tls_certificate_sds_secret_configs": [secret(leaf_name(own, own.service))],
         "combined_validation_context": {
-            "default_validation_context": _names("URI", [{"exact": identity}]),
+            "default_validation_context": name_matchers("URI", [{"exact": identity}]),
             "validation_context_sds_secret_config": secret(own.scope + roots),
         },
     }
@@ -126,7 +96,7 @@ def to_outside(trusted: Json, name: str, shown: Iterable[Json] = ()) -> Json:
 
     Unless `name` is empty, the server's certificate must have `name` as a SAN.
     """
-    names = _names("IP_ADDRESS" if is_address(name) else "DNS", [{"exact": name}] * bool(name))
+    names = name_matchers("IP_ADDRESS" if is_address(name) else "DNS", [{"exact": name}] * bool(name))
     context = some(tls_params=_parameters({}), tls_certificate_sds_secret_configs=[*shown])
     if "sds_config" not in trusted:
         context["validation_context"] = {"trusted_ca": trusted} | names
@@ -170,7 +140,7 @@ def _upstream(sni: str, **fields: object) -> Json:
     return protective(transport_socket=extension("transport_sockets.tls.v3.UpstreamTlsContext", **named, **fields))
 
 
-def _names(kind: str, matchers: Iterable[Json]) -> Json:
+def name_matchers(kind: str, matchers: Iterable[Json]) -> Json:
     return some(match_typed_subject_alt_names=[{"san_type": kind, "matcher": matcher} for matcher in matchers])
 
 

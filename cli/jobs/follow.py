@@ -6,12 +6,15 @@ Used by `rostra watch`, and by the process that runs an agent's `watches` (handl
 import json
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
 
 from rostra.agent.definitions.watch import Watch
 from rostra.cli.api import Client, key_path, path
 from rostra.cli.errors import Failed
 from rostra.runtime.concurrency.backoff import Backoff
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 #: Timeout of each blocking query.
 _WAIT = {"wait": "60s"}
@@ -21,12 +24,13 @@ AGAIN_MOST_S = 60.0
 _LEAST_S = 1.0
 
 
-class WatchUpdate(NamedTuple):
+class WatchUpdate:
     """A result of a watch, and its index (0 if it has none). Only a list of events has the agent's `start_index`."""
 
-    at_index: int
-    value: Any
-    start_index: int = 0
+    def __init__(self, at_index: int, value: Any, start_index: int = 0) -> None:
+        self.at_index = at_index
+        self.value = value
+        self.start_index = start_index
 
     @property
     def json(self) -> bytes:
@@ -84,7 +88,7 @@ def new_events(updates: Iterator[WatchUpdate], after: int = 0) -> Iterator[Watch
         if events:
             after = events[-1]["LTime"]
         if events or number == 0:
-            yield update._replace(value=events)
+            yield WatchUpdate(update.at_index, events, update.start_index)
 
 
 def key_changes(

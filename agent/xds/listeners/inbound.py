@@ -1,6 +1,6 @@
 """Compile the inbound filter chain of a sidecar's service, and of each service behind a terminating gateway."""
 
-from rostra.agent.xds import defaults, invalid_matches, shapes, tls
+from rostra.agent.xds import defaults, invalid_matches, shapes, site_trust, tls
 from rostra.agent.xds.authorization import jwt_reasons, rbac
 from rostra.agent.xds.authorization.rules import FILTER, RULE
 from rostra.agent.xds.filters import jwt, jwt_routes, limits, open_connections
@@ -48,7 +48,9 @@ def secured(compiled: Compiled, inbound: Inbound, roots: tuple[str, ...]) -> Jso
         sites = rbac.admitted_sites(own, inbound)
         accepted = [one for site in (None, *sites) for one in rbac.callers(compiled, inbound, site)]
         # A site that is not admitted matches no identity. Its roots serve only to name its refused callers.
-        callers = tls.add_trust_domains(compiled, f"site-callers:{inbound.service}", roots, inbound.sites, accepted)
+        callers = site_trust.add_trust_domains(
+            compiled, f"site-callers:{inbound.service}", roots, inbound.sites, accepted
+        )
     compiled.sources[SECRETS, callers] = f"service-intentions/{inbound.service}"
     if inbound.protocol == "tcp":  # routes enforce the intentions of requests, whatever Envoy rejects
         tls.protect_callers(compiled, callers)

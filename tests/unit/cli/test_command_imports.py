@@ -21,22 +21,23 @@ COMMANDS = {f"{noun} {name}".strip(): command for noun in NOUNS for name, comman
 
 #: The standard modules that every command needs, and those that every client needs. They and their imports differ
 #: between versions of Python, so no limit counts them.
-BASE = ("annotationlib", "contextlib", "re", "signal", "typing")
+BASE = ("contextlib", "re", "signal")
 CLIENT_BASE = (*BASE, "http.client", "json")
 
 #: These are slow to import, like every library.
 SLOW = {
     *("argparse", "asyncio", "concurrent", "ctypes", "dataclasses", "difflib", "encodings.idna", "hashlib", "inspect"),
     *("http.client", "json", "logging", "pathlib", "random", "shutil", "socket", "ssl", "subprocess", "tarfile"),
-    *("tempfile", "traceback", "uuid"),
+    *("tempfile", "traceback", "typing", "uuid"),
     *("rostra.agent", "rostra.connect_proxy", "rostra.mesh.fields", "rostra.server"),
 }
 LIBRARY = "a library"
 ANYTHING = {*SLOW, LIBRARY}
-DATACLASSES = {"dataclasses", "inspect"}
+DATACLASSES = {"dataclasses", "inspect", "typing"}
 SCHEMAS = {"rostra.mesh.fields", "difflib", "hashlib", *DATACLASSES}
-TRACEBACK = {"traceback", "pathlib", *DATACLASSES}
-THREAD_POOL = {"concurrent", "logging", *TRACEBACK}
+THREAD_POOL = {"concurrent", "logging", "pathlib", "traceback", *DATACLASSES}
+#: The loader of the agent's configuration. The library is msgpack.
+LOADER = {"rostra.agent", "rostra.mesh.fields", "difflib", "pathlib", LIBRARY, *DATACLASSES}
 
 
 class Limit(NamedTuple):
@@ -46,44 +47,47 @@ class Limit(NamedTuple):
     slow: Collection[str] = ()
 
 
-USUAL = Limit(65)
+USUAL = Limit(48)
 #: The commands that need more, as regular expressions. The first match applies.
 #: On Python 3.15, a context manager that decorates a function imports `inspect`.
 EXCEPTIONS = {
     # They check for FIPS mode with hashlib, and most of them run other programs.
-    "connect envoy": Limit(105, {"hashlib", "pathlib", "shutil", "subprocess", "rostra.agent"}),
-    "connect (keep-redirect|redirect-traffic)": Limit(100, {"hashlib", "pathlib", "shutil", "subprocess"}),
-    "init": Limit(85, {"hashlib", "inspect", "pathlib", "subprocess"}),
-    "connect .*": Limit(65, {"hashlib"}),
+    "connect envoy": Limit(105, {"hashlib", "pathlib", "shutil", "subprocess", "typing", "rostra.agent"}),
+    "connect (keep-redirect|redirect-traffic)": Limit(100, {"hashlib", "pathlib", "shutil", "subprocess", "typing"}),
+    "init": Limit(85, {"hashlib", "inspect", "pathlib", "subprocess", "typing"}),
+    "connect .*": Limit(48, {"hashlib"}),
     # They read or write files, and some run other programs.
-    "audit (tail|search|export)": Limit(75, {"inspect", "pathlib"}),
-    "completion.*|login|openapi|recovery-key status": Limit(65, {"pathlib"}),
-    "snapshot (restore|verify|inspect|decode)": Limit(65, {"pathlib"}),
-    "dns .*": Limit(75, {"pathlib", "subprocess"}),
-    "recover (report|compare|plan|apply)": Limit(95, {"inspect", "pathlib", "subprocess", "uuid"}),
-    # They retry with `Backoff`. The agent defines the types of watches.
-    "watch": Limit(75, {"random", "rostra.agent", *DATACLASSES}),
-    "snapshot agent": Limit(85, {"pathlib", "random", *DATACLASSES}),
-    # It runs a program, and logs the failures of its threads.
-    "lock.*": Limit(90, {"subprocess", *TRACEBACK}),
+    "audit (tail|search|export)": Limit(75, {"inspect", "pathlib", "typing"}),
+    "completion.*|login|openapi": Limit(48, {"pathlib"}),
+    "recovery-key status|snapshot (restore|verify|inspect|decode)": Limit(65, {"pathlib", "typing"}),
+    "dns .*": Limit(75, {"pathlib", "subprocess", "typing"}),
+    "recover (report|compare|plan|apply)": Limit(95, {"inspect", "pathlib", "subprocess", "typing", "uuid"}),
+    "lock.*": Limit(75, {"inspect", "subprocess", "typing"}),
+    # They retry after random delays. The agent defines the types of watches.
+    "watch": Limit(52, {"random", "rostra.agent"}),
+    "snapshot agent": Limit(70, {"pathlib", "random", "typing"}),
     # They send requests in parallel, and `debug` packs the responses.
     "troubleshoot .*": Limit(100, THREAD_POOL),
     "debug": Limit(105, {"shutil", "tarfile", *THREAD_POOL}),
     # They suggest the name of a template.
-    "acl templated-policy (read|preview)": Limit(65, {"difflib"}),
+    "acl templated-policy (read|preview)": Limit(65, {"difflib", "typing"}),
     # They decode configuration entries.
     "config (validate|schema)|intention (explain|suggest)": Limit(145, SCHEMAS),
     # They use the built-in proxy's code to test calls.
     "mesh wait": Limit(130, ANYTHING),
     # They validate files with the agent's code.
-    "services register": Limit(170, ANYTHING),
-    "config (write|diff|apply)|intention (lint|plan|simulate)": Limit(420, ANYTHING),
+    "services register": Limit(140, LOADER),
+    "config (write|diff|apply)|intention (lint|plan|simulate)": Limit(150, {"rostra.agent", *SCHEMAS}),
     # They read the files of agents and servers, or handle their keys.
     "recovery-key create": Limit(120, ANYTHING),
     "audit verify": Limit(220, ANYTHING),
     "migrate .*": Limit(340, ANYTHING),
     "snapshot save": Limit(400, ANYTHING),
     "doctor|recover rebuild": Limit(650, ANYTHING),
+    # They declare named tuples or typed dictionaries.
+    "(connections|explain|health|history|link|mesh|peering|session|tls|trace|traffic) .*": Limit(68, {"typing"}),
+    "(kv|acl policy|config|intention) (history|diff|compare|rollback|purge)": Limit(55, {"typing"}),
+    "rtt|validate|version": Limit(48, {"typing"}),
 }
 
 
@@ -116,7 +120,41 @@ def test_command_without_a_client_starts_with_few_modules(imports_of):
     found = imports_of(lines, BASE)
 
     assert "rostra.cli.main" in found["version"]
-    assert [problem for name in lines for problem in excess(name, found[name], Limit(35))] == []
+    assert [problem for name in lines for problem in excess(name, found[name], Limit(35, {"typing"}))] == []
+
+
+def test_offline_commands_import_no_event_loop(imports_of, tmp_path):
+    (tmp_path / "agent.json").write_text('{"data_dir": "data", "bind_addr": "127.0.0.1"}')
+    lines = {"validate": ["validate", "agent.json"], "tls ca create": ["tls", "ca", "create"]}
+
+    found = imports_of(lines, BASE)
+
+    assert "rostra.agent.startup_checks" in found["validate"]
+    assert not found["validate"] & {"asyncio", "cryptography", "rostra.server"}
+    assert "rostra.runtime.tls.enrolment_ca" in found["tls ca create"]
+    assert not found["tls ca create"] & {"asyncio", "logging"}
+
+
+@pytest.mark.parametrize(("has_file", "limit"), [(False, USUAL), (True, Limit(140, LOADER))])
+def test_root_finds_the_agents_socket_with_at_most_the_loader(child_environment, tmp_path, has_file, limit):
+    if has_file:
+        (tmp_path / "agent.hcl").write_text(f'data_dir = "{tmp_path}/data"\nbind_addr = "127.0.0.1"')
+    program = f"""
+import os, sys, {", ".join(CLIENT_BASE)}
+preloaded = set(sys.modules)
+from rostra.cli.command import Command, parse
+from rostra.cli.commands.shared import local_agent
+os.geteuid = lambda: 0
+local_agent.CONFIG_DIR = sys.argv[1]
+local_agent.as_root(parse([], Command("", "", http_flags="agent")))
+print(*sys.modules.keys() - preloaded)
+"""
+
+    output = subprocess.check_output([sys.executable, "-BPc", program, tmp_path], env=child_environment, text=True)
+
+    modules = set(output.split())
+    assert ("rostra.agent.settings.local_socket" in modules) == has_file
+    assert list(excess("as_root", modules, limit)) == []
 
 
 @pytest.mark.slow

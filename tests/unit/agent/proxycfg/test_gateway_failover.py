@@ -7,7 +7,7 @@ from rostra.agent.proxycfg.sites import Sites
 from rostra.agent.proxycfg.upstreams import source_of
 from rostra.server.state.discovery.health import ConnectInstances, ServiceInstances
 from rostra.server.state.mesh.gateway import GatewayInstances
-from rostra.wire.conventions.serving import DEFAULT_RULE
+from rostra.wire.conventions.mesh_rule import DEFAULT_RULE
 from tests.support.agent.site_upstreams import HERE, World, entry, instance
 
 FAILOVER = {"Failover": {"*": {"Service": "spare"}}}

@@ -20,7 +20,7 @@ from rostra.server.state.engine.rows import CheckRow, ConfigEntryRow
 from rostra.server.state.federation.imported import CHAIN, ImportedInstances
 from rostra.server.state.federation.mesh_gateway import MeshInstances
 from rostra.server.state.mesh.config_entry import ConfigEntries
-from rostra.wire.conventions.serving import MeshRule
+from rostra.wire.conventions.mesh_rule import MeshRule
 from tests.support.agent.site_upstreams import HERE, World, entry, instance
 
 SUBSETS = {role: {"Filter": f"Service.Meta.role == {role}"} for role in ("primary", "standby")}
