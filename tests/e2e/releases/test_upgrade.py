@@ -39,7 +39,7 @@ def test_mixed_versions_work_and_feature_level_rises_with_the_last_server(proces
         assert f"{outdated('s2')}: upgrade it; {outdated('s3')}" in agents["s1"].said("operator", "feature", "list")
         refused = agents["s1"].api.put("/v1/config", NEW_ENTRY)
         assert refused.status == 409
-        assert f"needs level {LEVEL}, this cluster is at {PREVIOUS_LEVEL}: upgrade all servers" in refused.text
+        assert f"needs level {LEVEL}, this cluster is at {PREVIOUS_LEVEL}: {outdated('s2')}" in refused.text
         return True
 
     with fleet.under_load():
