@@ -181,6 +181,7 @@ class PolicyAuthorizer:
     service_read_all = _may_all("read", "service")
     intention_read_all = _may_all("read", "intention")
     session_read = _may("read", "session")
+    session_read_all = _may_all("read", "session")
     session_write = _may("write", "session")
     event_read = _may("read", "event")
     event_write = _may("write", "event")

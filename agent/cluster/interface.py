@@ -24,12 +24,17 @@ Row = tuple[Any, ...]
 Mode = Literal["default", "consistent", "stale"]
 
 
+#: What a server needs to know of an earlier result to send only its changes: see `wire/reads/fetch.py`.
+Base = tuple[int, tuple[int, ...], bool]
+
+
 class Read(NamedTuple):
     """One read of a batch. With `wants_rules`, the server also sends the ACL rules of the token."""
 
     query: Query[object]
     token: str
     wants_rules: bool = False
+    base: Base | None = None
 
 
 class ReadAnswer[R](Struct):
@@ -38,7 +43,8 @@ class ReadAnswer[R](Struct):
     `watch_keys` are 64-bit hashes that identify the data that the query read. `hides` is true if ACLs hid some rows.
     `requires` are the permissions with which another token may use the result, or None if no other token may.
     `authorizer` has the rules of the token, if the read asked for them and the server sent them.
-    `wire/reads/fetch.py` describes `rows_index` and `token_index`.
+    `wire/reads/fetch.py` describes `rows_index` and `token_index`. Unless `gone` is None, `rows` has only the changes
+    since the base of the read, and `gone` the keys to remove from it.
     """
 
     index: int
@@ -49,6 +55,7 @@ class ReadAnswer[R](Struct):
     authorizer: PolicyAuthorizer | None = None
     rows_index: int | None = None
     token_index: int = 0
+    gone: tuple[Key, ...] | None = None
 
 
 #: The outcome of one read of a batch. None means that the server did not evaluate it, and `Servers.read` is needed.

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.cluster.caching.entries import Entry
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.contact import Contact
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.server.state.engine.protocols import Query

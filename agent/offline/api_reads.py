@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from rostra.acl.refusal import refusal
-from rostra.agent.cluster.caching.entries import Entry, query_bytes
+from rostra.agent.cluster.caching.entries import query_bytes
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.known_locks import KeyQuery
 from rostra.agent.cluster.caching.live import LONG_QUERY_BYTES
 from rostra.agent.cluster.caching.row_set import RowSet

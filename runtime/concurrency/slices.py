@@ -13,6 +13,8 @@ import asyncio
 import heapq
 import itertools
 import time
+from bisect import bisect
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable
 from contextlib import suppress
 from io import BytesIO
@@ -184,13 +186,14 @@ async def joined(parts: list[bytes], separator: bytes = b"", start: bytes = b"",
         return b"".join((start, separator.join(parts), end))
     out = BytesIO()
     before = start
-    async for some in in_slices(parts, SLICE_ROWS):
-        is_large = sum(map(len, some)) > JOIN_BYTES
-        for part in some if is_large else [separator.join(some)]:
-            out.writelines((before, part))
-            before = separator
-            if is_large:
-                await work_queue().turn()
+    at = 0
+    while some := parts[at : at + RUN_ITEMS]:
+        if sum(map(len, some)) > JOIN_BYTES:
+            del some[max(1, bisect(list(itertools.accumulate(map(len, some))), JOIN_BYTES)) :]
+        out.writelines((before, separator.join(some)))
+        before = separator
+        at += len(some)
+        await work_queue().turn()
     out.write(end)
     return out.getvalue()
 
@@ -212,6 +215,5 @@ def free_in_slices[K, T](unused: dict[K, T]) -> None:
 
 
 def _free_some[K, T](unused: dict[K, T]) -> None:
-    for _ in range(FREED_AT_ONCE):
-        unused.popitem()
+    deque(itertools.starmap(unused.popitem, itertools.repeat((), FREED_AT_ONCE)), maxlen=0)
     free_in_slices(unused)

@@ -28,9 +28,9 @@ from rostra.server.node.state_reader import StateReader
 from rostra.server.node.watch_queue import FILLING, SHORT, UPDATES, Answer, Answers, Offer
 from rostra.server.node.watch_rows import Rows, WatchRows
 from rostra.server.state.access.acl import PERMISSIONS_KEY
-from rostra.server.state.engine.evaluation import Evaluation, for_reader
+from rostra.server.state.engine.evaluation import Evaluation, for_reader, sees_all
 from rostra.server.state.engine.protocols import Query
-from rostra.server.state.engine.transaction import CatalogQuery, View
+from rostra.server.state.engine.transaction import View
 from rostra.server.state.engine.watch_keys import parent_directories, watch_key_hash
 from rostra.server.state.isolation import PartlyApplied
 from rostra.server.state.store import Invalidations, Store
@@ -122,7 +122,7 @@ class _Subscriber:
         self.offer = offer
         #: The authorizer that filters its rows. Agents have a token each, and can share encoded results only if
         #: they all get the same authorizer here.
-        self.sees = EVERYTHING if isinstance(watch.query, CatalogQuery) and watch.query.sees_all(can) else can
+        self.sees = EVERYTHING if sees_all(watch.query, can) else can
         self.answering: asyncio.Task[object] | None = None  # sends the first result
         self.started = False  # its first result has been taken from the watch's rows
         #: The rows that changed while the first result was sent or the stream was blocked, as of `missed_index`. None

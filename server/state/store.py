@@ -34,6 +34,7 @@ from rostra.server.state.engine.entry import UnknownEntry, read_entry
 from rostra.server.state.engine.evaluation import Evaluation
 from rostra.server.state.engine.lookups import Lookups
 from rostra.server.state.engine.protocols import Query
+from rostra.server.state.engine.signals import Listing
 from rostra.server.state.engine.transaction import Key, Tx, View
 from rostra.server.state.engine.watch_keys import parent_directories, watch_key_hash
 from rostra.server.state.federation.primary_owned import OWNED_KINDS, record_owned_write
@@ -88,6 +89,8 @@ class StoreLookups(Protocol):
     def try_read[R](self, function: Callable[[Tables], R]) -> R | None: ...
 
     def invalidated_since(self, index: int) -> frozenset[int] | None: ...
+
+    def rows_invalidated_since(self, index: int, evaluation: Evaluation[object], keys_max: int) -> set[Key] | None: ...
 
     def keys_changed_since(self, index: int, prefix: str) -> set[str] | None: ...
 
@@ -473,6 +476,20 @@ class Store:
             watch_keys.update(["kvdir:" + directory for directory in parent_directories(parent)])
         return frozenset(map(watch_key_hash, watch_keys))
 
+    def rows_invalidated_since(self, index: int, evaluation: Evaluation[object], keys_max: int) -> set[Key] | None:
+        """Return the keys that the invalidations after `index` have named for the watch keys of `evaluation`.
+
+        Return None if there are more than `keys_max`, or if any row may have changed.
+        """
+        if not self._ring_after <= index <= self.index:
+            return None
+        later = list(takewhile(lambda entry: entry[0] > index, reversed(self._ring)))
+        if evaluation.view.broad_keys and _named(later, evaluation.view.broad_keys):
+            return None
+        prefix = evaluation.query.prefix if isinstance(evaluation.query, Listing) else ""
+        keys = _named(later, evaluation.watch_keys, prefix)
+        return None if len(keys) > keys_max or None in keys else keys
+
     def keys_changed_since(self, index: int, prefix: str) -> set[str] | None:
         """Return the KV keys with this prefix that were changed after `index`, or None if that is too long ago."""
         if index < self._ring_after:
@@ -580,3 +597,15 @@ class Store:
 
 #: The upper 16 bits of a 64-bit checkpoint. They differ between versions whose rows have different fields.
 _HISTORY_FORMAT = crc32(_pack([(t.name, getattr(t.make, "_fields", ())) for t in Tables().all])) >> 16 << 48
+
+
+def _named(entries: list[Invalidations], watch_keys: Sequence[str], prefix: str = "") -> set[Any]:
+    """Return the row keys that `entries` name for `watch_keys`. KV keys must also begin with `prefix`."""
+    named = {key for _, invalidated, _ in entries for watch_key, key in invalidated if watch_key in watch_keys}
+    for family, _, name in (watch_key.partition(":") for watch_key in watch_keys):
+        if family == "kvdir":
+            start = max(name, prefix, key=len)
+            named.update([key for _, _, keys in entries for key in keys if key.startswith(start)])
+        elif family == "kv" and any(name in keys for _, _, keys in entries):
+            named.add(name)
+    return named

@@ -5,7 +5,8 @@ data that the query read. A read barrier returns the index that a read must refl
 invalidated since the previous barrier.
 
 - `Results.fetch` runs a barrier, and reuses the cached result (`entries.py`) if none of its watch keys was invalidated.
-  Without a cached result, the read and its barrier are one round trip (`read_batches.py`).
+  Without a cached result, the read and its barrier are one round trip (`read_batches.py`). After a change, that
+  read starts from the outdated result (`entry.py`).
 - `Results.live` returns a shared watch (`live.py`), which the server keeps current by sending the changed rows.
 - `Results.cached` returns such a watch for `?cached` reads. A watch learns of a revoked permission only shortly after
   the revocation was acknowledged. With ACLs, it is therefore used only after a barrier has shown that permissions are
@@ -22,7 +23,8 @@ from typing import Any, Protocol, get_args
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rostra.agent.cluster.caching.entries import Entries, Entry, query_id
+from rostra.agent.cluster.caching.entries import Entries, query_id
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.caching.read_batches import BegunReads, ReadBatches, Reading
 from rostra.agent.cluster.caching.watch_views import WatchViews
@@ -114,8 +116,10 @@ class Results:
         return self.entries.bytes_used // 1024 + sum(8 + 2 * len(live.rows) for live in self._lives.values())
 
     async def fetch[R](self, query: Query[R], *, mode: Mode = "default", token: str = "") -> Entry[R]:
-        """Return the rows of `query`, as fresh as the consistency `mode` requires. Raises RostraError."""
+        """Return the rows of `query` in key order, as fresh as the consistency `mode` requires. Raises RostraError."""
         entry, _ = await self.fetch_with_barrier(query, mode=mode, token=token)
+        if not entry.is_in_order:
+            await entry.put_in_order()
         return entry
 
     async def fetch_with_barrier[R](
@@ -127,7 +131,7 @@ class Results:
         admission: Admission | None = None,
         begun: BegunReads | None = None,
     ) -> tuple[Entry[R], Barrier]:
-        """Return the same rows as `fetch`, together with the barrier reply, which has the server's leader status.
+        """Return the rows of `fetch` in any order, and the barrier reply, which has the server's leader status.
 
         If `begun` has this read, it is taken from there and completed.
         """
@@ -136,19 +140,25 @@ class Results:
             entry, barrier = await begun.pop((query, mode, token))
         else:
             if (entry := self.entries.find(query_id(query), reader)) is not None:
-                barrier = self.last_barrier = self.servers.barrier_now(mode) or await self.servers.barrier(mode)
-                if entry.valid and not barrier.is_behind:
+                known = self.servers.barrier_now(mode)
+                if known is None and entry.is_settled:
+                    known = await self.servers.barrier(mode)
+                if known is not None and entry.valid and not known.is_behind:
                     self.hits += 1
-                    return entry, barrier
+                    self.last_barrier = known
+                    entry.is_settled = True
+                    return entry, known
             self.misses += 1
             entry, barrier = await self._batches[mode].read(query, token, reader)
         self.last_barrier = barrier
         if barrier.is_behind:
-            if (known := await self._last_known(query, reader, barrier)) is not None:
-                return known
+            if (last_known := await self._last_known(query, reader, barrier)) is not None:
+                return last_known
             await self.servers.lag.caught_up_by(time.monotonic() + HOLD_S)
             return await self.fetch_with_barrier(query, mode=mode, token=token, admission=admission)
-        if entry is None and (entry := self.entries.find(query_id(query), reader)) is None:
+        if entry is None and (entry := self.entries.find(query_id(query), reader)) is not None:
+            entry.is_settled = True
+        elif entry is None:
             entry = await self._read_large((query, reader), token, barrier.index, admission)
         return entry, barrier
 
@@ -157,9 +167,9 @@ class Results:
         await self.servers.lease_barrier()
 
     def begin_unless_cached(self, query: Query[object], mode: Mode, token: str) -> Reading | None:
-        """Add a read to the next batch, or return None if its result is cached."""
+        """Add a read to the next batch, or return None if its result is cached and settled."""
         reader = self._token_key(token)
-        if self.entries.find(query_id(query), reader) is not None:
+        if (entry := self.entries.find(query_id(query), reader)) is not None and entry.is_settled:
             return None
         self.misses += 1
         return self._batches[mode].begin(query, token, reader)
@@ -216,7 +226,7 @@ class Results:
     ) -> Entry[R]:
         query, reader = key
         answer = await self.servers.read(query, min_index=min_index, token=token)
-        entry = await Entry.of(answer, reader)
+        entry = await Entry.of(answer, reader, self.entries.base(query_id(query), reader))
         entry.permissions_version = permissions_version
         # The answer was evaluated at min_index or later, and every change up to there was reported before it was sent.
         self.entries.add(query_id(query), entry, max(answer.index, min_index))

@@ -2,7 +2,8 @@
 
 A result belongs to the token that read it. If the server has also said which permissions the result requires, any other
 token with those permissions may use it: the server would have sent that token the same result. If a token changes
-or expires, the results that it may have used are dropped, together with its rules.
+or expires, the results that it may have used are dropped, together with its rules. An outdated result is kept
+for a while as the base of the next read (`bases.py`).
 """
 
 import sys
@@ -10,101 +11,26 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from functools import cache
 from itertools import islice, repeat
-from operator import attrgetter, itemgetter
-from typing import Any, Self
-
-from msgspec.structs import replace
+from operator import attrgetter
+from typing import Any
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.acl.required_permissions import has_permissions
-from rostra.agent.cluster.access.token_changes import PERMISSIONS_HASH, TokenChanges
-from rostra.agent.cluster.caching.row_set import Rendered, Rendering, RowSet, ViewState
-from rostra.agent.cluster.caching.watch_views import view_bytes
-from rostra.agent.cluster.interface import Key, ReadAnswer
-from rostra.runtime.concurrency.slices import LargeDict, free_in_slices, in_slices, sorted_in_slices
+from rostra.agent.cluster.access.token_changes import TokenChanges
+from rostra.agent.cluster.caching.bases import Bases
+from rostra.agent.cluster.caching.entry import CacheKey, Entry, barrier_hash
+from rostra.agent.cluster.interface import Base
+from rostra.runtime.concurrency.slices import free_in_slices
 from rostra.server.state.engine.protocols import Query
-from rostra.server.state.engine.rows import WireRow
 
 #: The number of watch keys whose last invalidation is remembered, for the reads that are in flight.
 INVALIDATED_MAX = 65536
 #: The number of ACL rules that are kept, of all tokens together. Each takes about 300 bytes.
 RULES_MAX = 16384
-#: The memory of an entry without rows.
-_ENTRY_BYTES_MIN = 1700
-#: The limit of `render_if_small`, which each waiting request calls for itself.
-SMALL_ROWS_MAX = 8
 #: Dropping more results than this one by one would block the loop, so the whole cache is dropped instead.
 DROPPED_MAX = 4096
 #: The number of tokens that are remembered to have used the results of other tokens.
 BORROWERS_MAX = 16384
-
-#: A `query_id`, and the hash of the token that its result belongs to. The hash is None if tokens share the result.
-CacheKey = tuple[Hashable, bytes | None]
-
-
-class Entry[R](RowSet[R]):
-    """The immutable result of one read. `valid` becomes False when one of its watch keys is invalidated."""
-
-    def __init__(self, answer: ReadAnswer[R], reader: bytes = b"") -> None:
-        """Take a small result at once; see `of`. `reader` is the hash of the token with which it was read."""
-        super().__init__()
-        self.index = max(1, answer.index)
-        self.rows_index = answer.rows_index
-        self.hides = answer.hides
-        # A server that keeps the list for watches has new keys at its end.
-        self.rows = dict(sorted(answer.rows, key=itemgetter(0)))
-        self.keys = list(self.rows)
-        self.watch_keys = answer.watch_keys
-        self.dependencies = _dependencies(answer.watch_keys, reader)
-        self.reader = reader
-        self.requires = answer.requires
-        self.valid = True
-        self.key: CacheKey | None = None  # set while it is stored
-        self.permissions_version = -1  # that of `Entries` when the result was read
-        self.bytes_used = max(_ENTRY_BYTES_MIN, 256 + _estimate(answer.rows))
-        self.on_grown: Callable[[int], None] | None = None
-
-    @classmethod
-    async def of(cls, answer: ReadAnswer[R], reader: bytes = b"") -> Self:
-        """Take a result of any size, in slices."""
-        entry = cls(replace(answer, rows=[]), reader)
-        entry.rows = LargeDict()
-        async for rows in in_slices(await sorted_in_slices(answer.rows, itemgetter(0))):
-            entry.rows.update(rows)
-            entry.bytes_used += _estimate(rows)
-        entry.keys = list(entry.rows)
-        return entry
-
-    def render_if_small(self, view: Rendering, bytes_max: int) -> Rendered | None:
-        """Render a few rows at once, without keeping the body. Return None if the caller must use `render`."""
-        if len(self.rows) > SMALL_ROWS_MAX or self._encoded:
-            return None
-        keep = view.keep
-        parts = {key: view.encode(key, row) for key, row in self.rows.items() if keep is None or keep(key, row)}
-        kept = list(filter(None, parts.values()))
-        if sum(map(len, kept)) > bytes_max:
-            # `render` continues with these parts. They are copied as in `_encode_some`.
-            self._encoded[view.shape] = {key: bytes(memoryview(part)) for key, part in parts.items()}
-            return None
-        body = view.join(kept)
-        assert isinstance(body, bytes)
-        return Rendered(body, len(kept))
-
-    def _adding_view(self, key: Hashable) -> None:
-        self._grow(view_bytes(key))
-
-    def _joined(self, state: ViewState) -> None:
-        state.parts.clear()
-        assert state.rendered is not None
-        shape = self._encoded.get(state.view.shape, {})
-        if len(shape) <= 1:
-            self._encoded.pop(state.view.shape, None)  # one fragment is the body again
-        self._grow(2 * len(state.rendered.body))
-
-    def _grow(self, grown: int) -> None:
-        self.bytes_used += grown
-        if self.on_grown is not None:
-            self.on_grown(grown)
 
 
 def query_id(query: Query[object]) -> Hashable:
@@ -122,41 +48,19 @@ def query_bytes(query: object) -> int:
     return sys.getsizeof(repr(query))
 
 
-def _estimate[R](rows: list[tuple[Key, WireRow[R]]]) -> int:
-    """Estimate the memory use of decoded rows from a sample. A sample may miss a large value, so all are added."""
-    if not rows:
-        return 0
-    sample = rows[:: max(1, len(rows) // 4)]
-    sizes = [60 + len(f) if isinstance(f, (str, bytes)) else 120 for _, row in sample for f in row]
-    size = 200 * len(rows) + sum(sizes) * len(rows) // len(sample)
-    if len(sample) < len(rows) and bytes in map(type, rows[0][1]):
-        size += sum(len(f) for _, row in rows for f in row if isinstance(f, bytes))
-    return size
-
-
-def _barrier_hash(reader: bytes) -> int:
-    """Return the `token_hash` of the token with this digest."""
-    return int.from_bytes(reader[:8], "big")
-
-
-def _dependencies(watch_keys: tuple[int, ...], reader: bytes) -> tuple[int, ...]:
-    """Return a result's watch keys, and last its token in place of the key for any ACL change that servers append."""
-    if watch_keys and watch_keys[-1] == PERMISSIONS_HASH:
-        watch_keys = watch_keys[:-1]
-    return (*watch_keys, _barrier_hash(reader))
-
-
 class Entries:
-    """The valid results, within a size limit. The least recently used ones are evicted first.
+    """The valid results and the bases, within one size limit. The least recently used results are evicted first.
 
     Each argument `query` is a `query_id`.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
-        self.bytes_used = 0
+        self._valid_bytes = 0
+        self._bases = Bases(bytes_max // 2)
+        self._reported_index = 0  # barriers have reported all invalidations up to it
         self.token_changes = TokenChanges()
-        self._borrowers: dict[int, bytes] = {}  # the tokens whose rules are or were known, by `_barrier_hash`
+        self._borrowers: dict[int, bytes] = {}  # the tokens whose rules are or were known, by `barrier_hash`
         self._entries: OrderedDict[CacheKey, Entry[Any]] = OrderedDict()  # least recently used first
         self._borrowed: set[Entry[Any]] = set()  # the entries that another token than their reader has used
         self._by_watch_key: dict[int, set[Entry[Any]]] = {}
@@ -168,6 +72,10 @@ class Entries:
     @property
     def permissions_version(self) -> int:
         return self.token_changes.version
+
+    @property
+    def bytes_used(self) -> int:
+        return self._valid_bytes + self._bases.bytes_used
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -186,6 +94,20 @@ class Entries:
                 return None
         self._entries.move_to_end(key)
         return entry
+
+    def base(self, query: Hashable, reader: bytes) -> Entry[Any] | None:
+        """Return the latest result of `query` that was read with this token, valid or not, or None."""
+        return self._entries.get((query, reader)) or self._bases.get((query, reader))
+
+    def offer(self, base: Entry[Any]) -> Base | None:
+        """Return the `base` of a `Read`, or None if the token may have other permissions by now."""
+        if not self.has_same_token(base):
+            return None
+        return max(base.current_at, self._reported_index if base.valid else 0), base.watch_keys, base.hides
+
+    def has_same_token(self, entry: Entry[Any]) -> bool:
+        """Return True unless a barrier has reported that the reader's permissions or the whole state have changed."""
+        return not self.token_changes.has_changed(entry.dependencies[-1], entry.permissions_version)
 
     def may_use(self, entry: Entry[Any], reader: bytes) -> bool:
         """Return whether the token with the hash `reader` may use a valid `entry`."""
@@ -215,7 +137,7 @@ class Entries:
             self._drop_many(self._borrowed)
             self._borrowers.clear()
             self._forget_rules()
-        self._borrowers[_barrier_hash(reader)] = reader
+        self._borrowers[barrier_hash(reader)] = reader
         self._authorizers[reader] = can, token_index
         self._rules += rules
 
@@ -225,12 +147,15 @@ class Entries:
         It is not valid if a barrier has reported a later change of its data, or of its token.
         """
         changed_at = max(map(self._invalidated.get, entry.dependencies, repeat(self._floor)))
-        if (
-            not entry.watch_keys
-            or self.token_changes.has_changed(entry.dependencies[-1], entry.permissions_version)
-            or changed_at > evaluated_at
-        ):
+        entry.current_at = evaluated_at
+        if not entry.is_settled:
+            self._bases.discard((query, entry.reader))
+        if not entry.watch_keys or not self.has_same_token(entry):
             entry.valid = False
+        elif changed_at > evaluated_at:
+            entry.valid = False
+            self._bases.add((query, entry.reader), entry)
+            self._grow(0)
         elif entry.requires is not None and (query, None) not in self._entries:
             self.store((query, None), entry)
         else:
@@ -240,10 +165,11 @@ class Entries:
         """Store `entry` under `key` without checking that it is current. One entry may take half of the size limit."""
         if (previous := self._entries.get(key)) is not None:
             self._drop(previous)
-        entry.bytes_used += query_bytes(key[0])
-        if entry.bytes_used > self.bytes_max // 2:
+        key_bytes = query_bytes(key[0])
+        if entry.rows_bytes + key_bytes > self.bytes_max // 2:
             entry.valid = False
             return
+        entry.bytes_used += key_bytes
         self._entries[key] = entry
         entry.key = key
         entry.on_grown = self._grow
@@ -263,23 +189,39 @@ class Entries:
                 self._authorizers.pop(reader, None)
         if hashes is None:
             invalidated.clear()
-            self._floor = index
+            self._floor = self._reported_index = index
             return
         outdated: set[Entry[Any]] = set()
         for watch_key in hashes:
             # Barriers of two modes can overlap: what the later one reports may be older.
             invalidated[watch_key] = max(index, invalidated.pop(watch_key, 0))
             outdated.update(self._by_watch_key.get(watch_key, ()))
-        self._drop_many(outdated)
+        self._keep_as_bases(outdated)
+        self._reported_index = max(self._reported_index, index)
         if len(invalidated) > INVALIDATED_MAX:
             # Many at once: to find the first key of a dict costs as much as there were keys before it.
             for oldest in list(islice(invalidated, len(invalidated) - INVALIDATED_MAX + INVALIDATED_MAX // 64)):
                 self._floor = max(self._floor, invalidated.pop(oldest))
 
+    def _keep_as_bases(self, outdated: set[Entry[Any]]) -> None:
+        """Drop entries that the latest barrier has invalidated. They were current at the previous one."""
+        if len(outdated) > DROPPED_MAX:
+            self._drop_all()
+            return
+        for entry in outdated:
+            assert entry.key is not None
+            query = entry.key[0]
+            self._drop(entry)
+            entry.current_at = max(entry.current_at, self._reported_index)
+            self._bases.add((query, entry.reader), entry)
+
     def _grow(self, n: int) -> None:
-        self.bytes_used += n
-        while self.bytes_used > self.bytes_max and self._entries:
-            self._drop(next(iter(self._entries.values())))
+        self._valid_bytes += n
+        while self._valid_bytes + self._bases.bytes_used > self.bytes_max:
+            if self._bases.bytes_used > self.bytes_max // 2:
+                self._bases.clear()
+            else:
+                self._drop(next(iter(self._entries.values())))
 
     def _drop(self, entry: Entry[Any]) -> None:
         assert entry.key is not None
@@ -287,7 +229,7 @@ class Entries:
         entry.valid = False
         entry.on_grown = entry.key = None
         self._borrowed.discard(entry)
-        self.bytes_used -= entry.bytes_used
+        self._valid_bytes -= entry.bytes_used
         for watch_key in entry.dependencies:
             dependents = self._by_watch_key.get(watch_key)
             if dependents is not None:
@@ -315,7 +257,8 @@ class Entries:
         self._by_watch_key = {}
         self._forget_rules()
         self._borrowers.clear()
-        self.bytes_used = 0
+        self._valid_bytes = 0
+        self._bases.clear()
 
     def _forget_rules(self) -> None:
         self._authorizers.clear()

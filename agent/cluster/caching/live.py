@@ -4,14 +4,14 @@ import asyncio
 import math
 import time
 import weakref
-from bisect import bisect_left, insort
 from collections.abc import AsyncIterator, Callable, Hashable
 from itertools import islice
 from typing import Any, Protocol
 
 from msgspec import Struct, field
 
-from rostra.agent.cluster.caching.entries import Entry, query_bytes
+from rostra.agent.cluster.caching.entries import query_bytes
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.agent.cluster.caching.watch_views import WatchViews
 from rostra.agent.cluster.interface import Delta, Key, Servers
@@ -312,13 +312,7 @@ class Live[R](WatchedRows[R]):
     def _change(self, update: _Update[R]) -> list[Key]:
         """Apply an update in place, and return the keys that it removed."""
         gone = [key for key in update.removed if key in self.rows and key not in update.rows]
-        for key in gone:
-            del self.rows[key]
-            del self.keys[bisect_left(self.keys, key)]
-        for key in update.changed:
-            if key not in self.rows:
-                insort(self.keys, key)
-            self.rows[key] = update.rows[key]
+        self.change_rows({key: update.rows[key] for key in update.changed}, gone)
         return gone
 
     async def _replace(self, update: _Update[R]) -> list[Key]:

@@ -13,7 +13,8 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from rostra.agent.cluster.caching.entries import Entries, Entry, query_id
+from rostra.agent.cluster.caching.entries import Entries, query_id
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.interface import Barrier, Mode, Read, ReadAnswer, Servers
 from rostra.server.state.engine.protocols import Query
 from rostra.wire.errors import NoLeader, RostraError, from_wire
@@ -35,6 +36,8 @@ class _Queued(Struct, eq=False):
     waiters: dict[Reading, None] = field(default_factory=dict)
 
     def finish(self, entry: Entry[Any] | None, barrier: Barrier) -> None:
+        if entry is not None and not entry.is_settled and len(self.waiters) > 1:
+            entry.is_settled = True  # it is read more often than it changes
         for waiter in self.waiters:
             if not waiter.done():
                 waiter.set_result((entry, barrier))
@@ -99,26 +102,39 @@ class ReadBatches:
 
     async def _send(self, batch: list[tuple[_Key, _Queued]]) -> int:
         """Send a batch, and return how many of its reads the server answered in its time slice."""
-        needs_rules = self._entries.needs_rules
-        reads = [Read(queued.query, queued.token, needs_rules(*key)) for key, queued in batch]
+        entries = self._entries
+        bases = [entries.base(*key) for key, _ in batch]
+        reads = [
+            Read(queued.query, queued.token, entries.needs_rules(*key), base and entries.offer(base))
+            for (key, queued), base in zip(batch, bases)
+        ]
         barrier, answers = await self._servers.fetch(self._mode, reads, batch[0][1].queued_at)
         # Nothing else has run since the barrier's invalidations were applied, so the answers are still current.
-        for ((query, reader), queued), answer in zip(batch, answers):
+        for (key, queued), base, answer in zip(batch, bases, answers):
             if isinstance(answer, RostraError):
                 queued.fail(answer)
             else:
-                queued.finish(None if answer is None else self._entry(query, reader, answer, barrier), barrier)
+                queued.finish(None if answer is None else self._entry(key, base, answer, barrier), barrier)
         return len(answers)
 
-    def _entry[R](self, query: Hashable, reader: bytes, answer: ReadAnswer[R], barrier: Barrier) -> Entry[R]:
-        """Return the cache's entry for `answer`. An entry that the token may use is kept, with its rendered bodies."""
+    def _entry[R](self, key: _Key, base: Entry[R] | None, answer: ReadAnswer[R], barrier: Barrier) -> Entry[R] | None:
+        """Return the cache's entry for `answer`, or None if it has the changes of a base that is no longer usable.
+
+        A valid entry that the token may use is kept, with its rendered bodies.
+        """
+        query, reader = key
         if answer.authorizer is not None:
             self._entries.remember_rules(reader, answer.authorizer, answer.token_index)
-        entry = self._entries.find(query, reader)
-        if entry is None:
-            entry = Entry(answer, reader)
-            entry.permissions_version = self._entries.permissions_version
-            self._entries.add(query, entry, barrier.index)
+        if (entry := self._entries.find(query, reader)) is not None:
+            entry.is_settled = True
+            return entry
+        if answer.gone is None:
+            base = self._entries.base(query, reader)  # the barrier may have outdated a shared result
+        elif base is None or not self._entries.has_same_token(base):
+            return None
+        entry = Entry(answer, reader) if base is None else Entry.after(base, answer, reader)
+        entry.permissions_version = self._entries.permissions_version
+        self._entries.add(query, entry, barrier.index)
         return entry
 
     def _fail(self, batch: list[tuple[_Key, _Queued]], until: float, error: RostraError) -> None:

@@ -1,19 +1,20 @@
 """The rows of a query result, and the response bodies that are rendered from them.
 
-Cached results (`entries.py`) and watches (`live.py`) are both a `RowSet`. Each row is encoded once and each body is
+Cached results (`entry.py`) and watches (`live.py`) are both a `RowSet`. Each row is encoded once and each body is
 assembled once per change, in time slices that do not block the event loop.
 """
 
 import asyncio
 import time
+from bisect import bisect_left, insort
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from msgspec import Struct
 
 from rostra.agent.cluster.interface import Key, Row
-from rostra.runtime.concurrency.slices import each_in_slices, in_slices, next_slice
+from rostra.runtime.concurrency.slices import RUN_ITEMS, LargeDict, each_in_slices, in_slices, next_slice
 from rostra.runtime.concurrency.tasks import shield
 from rostra.server.state.engine.rows import WireRow
 
@@ -69,10 +70,17 @@ class ViewState:
     version: int = -1  # of the row set, when `rendered` was made
     index: int = 0  # likewise
     task: asyncio.Task[None] | None = None
+    bytes_used: int = 0  # as an `Entry` has counted it
+
+    def copy(self) -> ViewState:
+        return replace(self, unseen=self.unseen.copy(), stale=self.stale.copy(), parts=self.parts.copy(), task=None)
 
 
 class RowSet[R]:
     """The rows of a query result at one index, in key order, and the cached response bodies rendered from them."""
+
+    #: False if a result's `rows` need `put_in_order`. The rows of a watch have no order, unlike its `keys`.
+    is_in_order = True
 
     def __init__(self) -> None:
         self.rows: dict[Key, WireRow[R]] = {}
@@ -88,6 +96,38 @@ class RowSet[R]:
         """Iterate in slices over (key, row) in key order, as they are now."""
         keys = self.keys.copy()
         return each_in_slices(zip(keys, map(self.rows.copy().__getitem__, keys)))
+
+    async def put_in_order(self) -> None:
+        """Replace `rows` with an equal dict in key order. Rendering does not need this."""
+        ordered: dict[Key, WireRow[R]] = LargeDict()
+        async for keys in in_slices(self.keys, RUN_ITEMS):
+            ordered.update(zip(keys, map(self.rows.__getitem__, keys)))
+        self.rows = ordered
+        self.is_in_order = True
+
+    def change_rows(self, changed: dict[Key, WireRow[R]], gone: list[Key]) -> None:
+        """Add or replace a few rows in place, and remove those with the keys `gone`."""
+        for key in gone:
+            del self.rows[key]
+            del self.keys[bisect_left(self.keys, key)]
+        for key in changed:
+            if key not in self.rows:
+                insort(self.keys, key)
+        self.rows.update(changed)
+
+    def take_views(self, earlier: RowSet[R], changed: list[Key]) -> None:
+        """Take over the fragments and bodies of an earlier result, whose rows differ only in the keys `changed`."""
+        if not earlier._views or len(earlier._outdated) + len(changed) > len(self.rows):
+            return  # nothing would be saved
+        self.version = earlier.version + bool(changed)
+        self._outdated = earlier._outdated + changed
+        for key, state in list(earlier._views.items()):
+            self._views[key] = earlier._views.pop(key) if state.task is None else state.copy()
+        encoded, earlier._encoded = earlier._encoded, {}
+        # The fragments of evicted views are not counted as memory, so they must not pile up.
+        rendered_rows = sum(state.rendered.count for state in self._views.values() if state.rendered)
+        if sum(map(len, encoded.values())) <= rendered_rows + len(self._outdated):
+            self._encoded = encoded
 
     def rendered(self, view: Rendering) -> Rendered | None:
         """Return the cached body for the rendering `view`, or None if it is missing or outdated."""
@@ -128,7 +168,7 @@ class RowSet[R]:
         version = self.version
         index = self.index
         kept: list[bytes] = []
-        async for parts in in_slices(map(state.parts.get, self.keys.copy()), JOIN_ROWS):
+        async for parts in in_slices(map(state.parts.get, self.keys.copy()), RUN_ITEMS):
             kept += filter(None, parts)
         await self._join(state, kept, version, index)
 

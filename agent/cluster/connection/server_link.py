@@ -269,7 +269,8 @@ class ServerLink(ServerRequests):
             raise Lost
 
     async def fetch(self, mode: Mode, reads: Sequence[Read], first_came: float) -> tuple[Barrier, list[Fetched]]:
-        barrier, answers = await self._ask(mode, first_came, [encode_read(read) for read in reads])
+        level = 0 if self._client is None else self._client.level
+        barrier, answers = await self._ask(mode, first_came, [encode_read(read, level) for read in reads])
         return barrier, [decode_answer(answer) for answer in answers]
 
     def barrier(self, mode: Mode) -> asyncio.Future[Barrier]:

@@ -15,7 +15,8 @@ from functools import partial
 from typing import Any
 
 from rostra.agent.cluster.caching.cache import Admission, Results
-from rostra.agent.cluster.caching.entries import Entry, query_id
+from rostra.agent.cluster.caching.entries import query_id
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.caching.read_batches import BegunReads
 from rostra.agent.cluster.interface import Barrier, Delta, Key, Mode, ReadAnswer, Servers
@@ -122,7 +123,7 @@ class RemoteResults(Results):
             rows += chunk.rows
             if chunk.flags & END:
                 answer = ReadAnswer(chunk.index, (), rows, bool(chunk.flags & HIDES))
-                entry = await RemoteEntry.of(answer)
+                entry = await RemoteEntry.of(answer, base=held)
                 entry.valid = False
                 entry.validator = status.validator
                 return entry, status

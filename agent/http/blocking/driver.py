@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from rostra.agent.cluster.caching.entries import Entry
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.live import Live, Moment
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError
@@ -269,7 +269,7 @@ def _fast_read(reads: Reads) -> FastRead | None:
     result = reads.dependencies[0].result
     if result is None or result.age_s or options.stale_s_max:
         return None
-    if isinstance(result.rows, Entry) and result.rows.valid and not options.cached:
+    if isinstance(result.rows, Entry) and result.rows.valid and result.rows.is_settled and not options.cached:
         plain = (reads.request, reads.route, reads.plain) if reads.plain else None
         return FastRead(result.rows, options.mode, plain)
     if isinstance(result.rows, Live) and not isinstance(reads.source, Peer):  # a peer's watch does not report its age

@@ -24,7 +24,7 @@ from typing import Any, Literal, Protocol
 from msgspec import Struct
 
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.cluster.caching.entries import Entry
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.live import Moment
 from rostra.agent.cluster.caching.read_batches import BegunReads
 from rostra.agent.cluster.interface import Barrier, Mode

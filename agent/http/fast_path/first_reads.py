@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from rostra.agent.cluster.caching.entries import Entry
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.read_batches import Reading
 from rostra.agent.cluster.contact import Phase
 from rostra.agent.cluster.interface import Barrier, Mode
@@ -187,7 +187,8 @@ class FirstReads:
         read.connection.fast_path_respond(response.encode(current_headers(barrier)), response.keep_alive)
         form.durations.add((time.perf_counter() - read.began) * 1000.0)
         self._agent.results.last_barrier = barrier
-        self._cache.store(read.request, response, is_shareable=bool(form.own_token))
+        if entry.is_settled:
+            self._cache.store(read.request, response, is_shareable=bool(form.own_token))
         if self._offline is not None:
             self._offline.reads.note(read.query, form.token, entry)
 

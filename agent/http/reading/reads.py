@@ -13,7 +13,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rostra.agent.cluster.caching.entries import Entry
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.caching.row_set import Rendered, Rendering, RowSet
 from rostra.agent.cluster.interface import Barrier, Mode
@@ -112,6 +112,8 @@ class Reads:
         """
         options = replace(self.options, mode=mode) if mode else self.options
         result = await self._read(self.source.adapt(query), "cached input" if may_cache else "input", options)
+        if not result.rows.is_in_order:
+            await result.rows.put_in_order()
         return result.rows
 
     async def last_watched_rows(self, query: Query[object]) -> RowSet[Any] | None:

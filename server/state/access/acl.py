@@ -473,6 +473,9 @@ class AclQuery(UnfilteredQuery):
     def allowed(self, can: Authorizer, tables: Lookups) -> bool:
         return can.acl_read()
 
+    def sees_all(self, can: Authorizer) -> bool:
+        return can.acl_read()
+
 
 def keys_among[R](
     view: View, table: Table[str, R], only: Iterable[str] | None, ids: Mapping[str, str] | None = None

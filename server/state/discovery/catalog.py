@@ -31,7 +31,7 @@ from rostra.server.state.engine.rows import (
     ServiceRow,
     is_maintenance,
 )
-from rostra.server.state.engine.transaction import CatalogQuery, Tables, Tx, View
+from rostra.server.state.engine.transaction import CatalogQuery, Tables, Tx, View, VisibleByKey
 from rostra.server.state.key_value.lock import Ending
 from rostra.server.state.key_value.session import end_session, end_sessions_of_check
 from rostra.wire.errors import BadRequest, Conflict
@@ -279,7 +279,7 @@ class Nodes(Struct, CatalogQuery, frozen=True):
         return can.node_read(key)
 
 
-class ServiceNames(Struct, CatalogQuery, frozen=True):
+class ServiceNames(Struct, CatalogQuery, VisibleByKey, frozen=True):
     """Query {service name: (the sorted tags of all its instances,)}.
 
     If `with_tags` is False the tags are empty.

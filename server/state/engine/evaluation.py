@@ -2,16 +2,26 @@
 
 from collections.abc import Iterable
 from itertools import islice
+from typing import Any
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.server.state.engine.protocols import Query
-from rostra.server.state.engine.transaction import Key, View
+from rostra.server.state.engine.transaction import Key, View, VisibleByKey
+
+#: The number of keys among which `Evaluation.changes` looks for a row that is still hidden.
+SAMPLED_KEYS = 32
 
 
 def for_reader[R](query: Query[R], can: Authorizer) -> Query[R]:
     """Return the query that is evaluated when a reader with the permissions `can` asks for `query`."""
     adapt = getattr(query, "for_reader", None)
     return query if adapt is None else adapt(can)
+
+
+def sees_all(query: Query[object], can: Authorizer) -> bool:
+    """Return True if a reader with the permissions `can` is known to see every row that `query` could have."""
+    test = getattr(query, "sees_all", None)
+    return can is EVERYTHING or (test is not None and test(can))
 
 
 def row_key(query: Query[object], changed: object) -> object:
@@ -55,6 +65,28 @@ class Evaluation[R]:
         """Return all remaining rows in one step, however many there are."""
         self.done = True
         return self._rows_of(self.keys)
+
+    def changes(self, invalidated: Iterable[Key], *, had_hidden: bool) -> tuple[list[tuple[Key, R]], list[Key]] | None:
+        """Return the rows to replace in an earlier result of the same reader, and the keys to remove from it.
+
+        `invalidated` has the keys that invalidations have named since, and `had_hidden` is that result's `hides`.
+        Return None if a key cannot be revealed to the reader, or if only a full evaluation can tell `hides`.
+        The evaluation cannot continue.
+        """
+        query = self.query
+        keys: dict[Any, None] = {row_key(query, key): None for key in invalidated}
+        rows = self._rows_of(keys)
+        for key, _ in rows:
+            del keys[key]
+        gone = list(keys)
+        if isinstance(query, VisibleByKey):
+            gone = [key for key in gone if query.visible(self._can, key, None)]
+            self.hides |= had_hidden and len(gone) == len(keys)  # no hidden row has changed
+        elif gone and not sees_all(query, self._can):
+            return None
+        if had_hidden and not self.hides:
+            self.step(SAMPLED_KEYS)
+        return (rows, gone) if self.hides or not had_hidden else None
 
     def _rows_of(self, keys: Iterable[Key]) -> list[tuple[Key, R]]:
         row_of = self.query.row

@@ -38,7 +38,8 @@ class Query[R](Hashable, Protocol):
 
     An invalidation names the key of a changed row. A query whose rows have other keys converts it in a method
     `row_key`, or names its single row in `only_key`. A method `for_reader` can substitute a cheaper query for one
-    reader's permissions. `evaluation.py` applies all three.
+    reader's permissions. A method `sees_all` says that a reader may see every row, and learn every key that an
+    invalidation can name. `evaluation.py` applies all four.
     """
 
     kind: ClassVar[str]

@@ -133,6 +133,12 @@ class UnfilteredQuery:
         return True
 
 
+class VisibleByKey:
+    """A query whose `visible` depends only on the key, so that it also tells who may learn of a row's removal."""
+
+    __slots__ = ()
+
+
 class Tx:
     """The transaction in which one command changes the state. Each change may pause the command (`pacing.py`)."""
 

@@ -97,7 +97,7 @@ class SiteExports(Struct, UnfilteredQuery, frozen=True):
         if not isinstance(key, str):
             return tuple(sorted(local_targets(tables, key[1])))
         link = tables.links.get(key)
-        if link is None or link.state not in ACCEPTED:
+        if self.targets or link is None or link.state not in ACCEPTED:
             return None
         exported = exported_to(tables, key)
         return SiteExportsRow(key, link.is_datacenter, ("*",) if exported.is_all else tuple(sorted(exported.names)))

@@ -27,7 +27,7 @@ from rostra.server.state.engine.range_max import RangeMax
 from rostra.server.state.engine.resource import Deletions, Resource, Table
 from rostra.server.state.engine.rows import KVRow, SessionRow, WireRow
 from rostra.server.state.engine.signals import Listing
-from rostra.server.state.engine.transaction import Leader, Tables, Tx, UnfilteredQuery, View
+from rostra.server.state.engine.transaction import Leader, Tables, Tx, UnfilteredQuery, View, VisibleByKey
 from rostra.server.state.engine.watch_keys import after_prefix, directory_of, parent_directories
 from rostra.server.state.key_value.lock import (
     ALL_KEYS,
@@ -207,7 +207,7 @@ class GetKey(Struct, UnfilteredQuery, frozen=True):
         return view.tables.kv.get(key) if key == self.key else None
 
 
-class _KeyListing(Listing):
+class _KeyListing(Listing, VisibleByKey):
     """A listing of the keys with a prefix. A caller sees those that it may read."""
 
     __slots__ = ()
@@ -221,6 +221,9 @@ class _KeyListing(Listing):
 
     def visible(self, can: Authorizer, key: str, row: object) -> bool:
         return can.key_read(key)
+
+    def sees_all(self, can: Authorizer) -> bool:
+        return can.key_read_all(self.prefix)
 
 
 class ListKeys(Struct, _KeyListing, frozen=True):

@@ -197,6 +197,9 @@ class Sessions(Struct, PublicQuery, frozen=True):
     def visible(self, can: Authorizer, key: str, row: SessionRow) -> bool:
         return can.session_read(row.node)
 
+    def sees_all(self, can: Authorizer) -> bool:
+        return can.session_read_all("")
+
 
 class NodeSessions(Struct, PublicQuery, frozen=True):
     """Query {id: SessionRow} of the sessions that live on a node."""
@@ -214,6 +217,9 @@ class NodeSessions(Struct, PublicQuery, frozen=True):
 
     def visible(self, can: Authorizer, key: str, row: SessionRow) -> bool:
         return can.session_read(row.node)
+
+    def sees_all(self, can: Authorizer) -> bool:
+        return can.session_read_all("")
 
 
 class SessionResource(

@@ -261,6 +261,9 @@ class Intentions(Struct, PublicQuery, frozen=True):
     def visible(self, can: Authorizer, key: _Key, row: IntentionRow) -> bool:
         return can.intention_read(row.destination)
 
+    def sees_all(self, can: Authorizer) -> bool:
+        return can.intention_read_all("")
+
 
 class IntentionsFor(Struct, UnfilteredQuery, frozen=True):
     """Query {(source, destination): IntentionRow} of the intentions that can apply to connections to `destination`.

@@ -6,7 +6,7 @@ import pytest
 
 from rostra.agent.cluster.caching import row_set
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.cluster.caching.entries import Entry
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.caching.row_set import Rendering, RowSet
 from rostra.agent.cluster.interface import Delta, Key, ReadAnswer, Row
@@ -81,9 +81,10 @@ async def test_a_key_that_changes_often_is_cached_between_its_changes(servers, r
     await results.fetch(GetKey("a"))
     servers.apply(SetKey("a", b"2"))
     servers.apply(SetKey("unrelated", b"1"))  # so that the touch is reported with a higher index than the row's
-    await results.fetch(GetKey("a"))
+    changed = await results.fetch(GetKey("a"))
+    assert await results.fetch(GetKey("a")) is changed  # it expects another change, and sends the query too
     reads = servers.reads
-    await results.fetch(GetKey("a"))
+    assert await results.fetch(GetKey("a")) is changed
     assert servers.reads == reads
 
 

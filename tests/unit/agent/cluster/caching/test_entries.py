@@ -1,7 +1,8 @@
 """The ACL rules that the agent's cache keeps, so that tokens can share results."""
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
-from rostra.agent.cluster.caching.entries import RULES_MAX, Entries, Entry
+from rostra.agent.cluster.caching.entries import RULES_MAX, Entries
+from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.interface import ReadAnswer
 
 
