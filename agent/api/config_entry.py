@@ -193,7 +193,7 @@ async def _change(request: Request, agent: Agent, command: ChangeEntries) -> boo
     titles = {named.lower() for named in (*map(title, command.writes), *command.deletes, *(command.cas or ()))}
     stored: list[Json] = []
     if not any(map(has_peer_sources, command.writes)) and any(named.startswith(f"{INTENTIONS}/") for named in titles):
-        rows = (await agent.results.fetch(PeerIntentions(), token=request.token)).rows
+        rows = (await request.reads.fetch(PeerIntentions())).rows
         stored = [read_row(ConfigEntryRow, row).entry for key, row in rows.items() if "/".join(key) in titles]
     done = await write(agent.servers, command.replacing(stored), request.caller)
     if done and not all(is_site_entry(named.partition("/")[0]) for named in titles):
@@ -278,7 +278,7 @@ async def service_names(request: Request) -> set[str]:
 
 def _rows(request: Request) -> Rows:
     async def rows(query: Query[object]) -> Mapping[Key, Row]:
-        return (await request.reads.agent.results.fetch(query, token=request.token)).rows
+        return (await request.reads.fetch(query)).rows
 
     return rows
 
@@ -517,5 +517,5 @@ ROUTES = (
     Route("GET", "/v1/config/{entry}", read, at_servers, query=read_parameters("filter ns")),
     Route("DELETE", "/v1/config/{entry}", delete, at_servers, query=parameters("cas ns")),
     Route("GET", "/v1/discovery-chain/{service}", chain, reads_service, query=_OF_CHAINS),
-    Route("POST", "/v1/discovery-chain/{service}", chain, reads_service, query=_OF_CHAINS),
+    Route("POST", "/v1/discovery-chain/{service}", chain, reads_service, query=_OF_CHAINS, only_reads=True),
 )

@@ -55,9 +55,9 @@ async def datacenters(request: Request, agent: Agent) -> Response:
     """Returns the network coordinates of the servers of all datacenters. Only distances from the agent's datacenter
     are measured.
     """
-    servers = await agent.results.fetch(ServiceInstances("consul"), token=request.token)
+    servers = await request.reads.fetch(ServiceInstances("consul"))
     names = {node_of(key).lower() for key in servers.keys}
-    known = await agent.results.fetch(Coordinates(only=tuple(sorted(names))), token=request.token)
+    known = await request.reads.fetch(Coordinates(only=tuple(sorted(names))))
     own = [known.rows[name] for name in sorted(names) if name in known.rows]
     shown = {agent.datacenter: [coordinate_json(row) for row in own]}
     shown |= {name: [] for name in agent.datacenters.names()}

@@ -44,7 +44,7 @@ async def summary(request: Request, agent: Agent) -> Response:
     """Returns a gateway's listeners with their routes and backends, and the status conditions of its configuration
     entries.
     """
-    gateway, routes = await _entries(request, agent)
+    gateway, routes = await _entries(request)
     if gateway is None:
         return json_response(None)
     conditions = [
@@ -60,12 +60,12 @@ async def summary(request: Request, agent: Agent) -> Response:
 
 async def certificates(request: Request, agent: Agent) -> Response:
     """Returns the certificate that each TLS listener of a gateway presents. The agent makes at most 16 handshakes."""
-    gateway, routes = await _entries(request, agent)
+    gateway, routes = await _entries(request)
     listeners = [one for one in _listeners(gateway, routes) if one["TLS"]] if gateway else []
     if gateway is None or not listeners:
         return json_response({"Certificates": [], "Truncated": False})
-    instances = await agent.results.fetch(ServiceInstances(gateway["Name"]), token=request.token)
-    members = await agent.results.fetch(Members(), token=request.token)
+    instances = await request.reads.fetch(ServiceInstances(gateway["Name"]))
+    members = await request.reads.fetch(Members())
     services = [read_row(ServiceRow, row[1]) for row in instances.rows.values()]
     nodes = sorted({one.node for one in services if one.kind == gateway["Kind"] and one.node in members.rows})
     addresses = {node: read_row(MemberRow, members.rows[node]).address for node in nodes}
@@ -75,7 +75,7 @@ async def certificates(request: Request, agent: Agent) -> Response:
     return json_response({"Certificates": found, "Truncated": len(targets) > HANDSHAKES_MAX})
 
 
-async def _entries(request: Request, agent: Agent) -> tuple[Json | None, list[Json]]:
+async def _entries(request: Request) -> tuple[Json | None, list[Json]]:
     """Return the gateway's configuration entry (or None), and the route entries that have the gateway as a parent.
 
     Routes that the caller may not read are omitted.
@@ -83,7 +83,7 @@ async def _entries(request: Request, agent: Agent) -> tuple[Json | None, list[Js
     name = request.require("gateway", "Missing gateway name")
 
     async def read(kind: str, only: str = "") -> list[Json]:
-        found = await agent.results.fetch(ConfigEntries(kind, only), token=request.token)
+        found = await request.reads.fetch(ConfigEntries(kind, only))
         return [entry for _, entry in sorted(entries_in(found.rows).items())]
 
     gateway = next(iter([entry for kind in GATEWAYS for entry in await read(kind, name)]), None)

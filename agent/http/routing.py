@@ -26,6 +26,7 @@ from rostra.wire.errors import BadRequest
 from rostra.wire.values.address import unmapped
 
 if TYPE_CHECKING:
+    from rostra.agent.cluster.interface import Barrier
     from rostra.agent.context import Agent
     from rostra.agent.http.reading.reads import Reads
 
@@ -68,6 +69,7 @@ class Route(Struct, frozen=True):
     - `root`: `may` is skipped for root on that socket: "always", or only with the parameter "local". With "only",
       everybody else is refused.
     - `peer_is_source`: if true, `?peer=` selects the rows that were imported from that peer.
+    - `only_reads`: like a GET, the handler changes nothing, so that one barrier serves all its reads.
     """
 
     method: str
@@ -85,6 +87,7 @@ class Route(Struct, frozen=True):
     trusts_owner: bool = False
     root: Literal["", "always", "local", "only"] = ""
     peer_is_source: bool = True
+    only_reads: bool = False
 
     def accepts(self, parameter: str) -> bool:
         return self.query is None or parameter in self.query
@@ -271,6 +274,7 @@ class Request:
     remote: str = ""
     ignored: list[str] = field(default_factory=list)  # ignored parameters and fields, for the warning header
     can: Authorizer = EVERYTHING
+    barrier: Barrier | None = None  # that of the permission check
     query: Query = _EMPTY_QUERY
     default_token: str = ""  # the agent's default token, for requests without one
     revoked: str = ""  # what this write may have taken away, see revocations.py

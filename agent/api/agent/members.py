@@ -63,18 +63,18 @@ async def members(request: Request, agent: Agent) -> Response:
         found = (_wan_member_json(row, agent, datacenter) for datacenter, row in servers)
     else:
         found = (member_json(row, agent) for row in rows)
-    headers = await _how_old(agent) | acl_filtered_header(request, hides) | anonymous(request, agent)
+    headers = await _how_old(request, agent) | acl_filtered_header(request, hides) | anonymous(request, agent)
     return json_response((one async for one in each_in_slices(found) if is_meant(one)), headers=headers)
 
 
-async def _how_old(agent: Agent) -> dict[str, str]:
+async def _how_old(request: Request, agent: Agent) -> dict[str, str]:
     """Return the `X-Consul-KnownLeader` and `X-Consul-LastContact` headers for the member list.
 
     Only the leader marks nodes as alive or failed, so these headers tell the client how stale the list may be.
     """
     try:
         async with asyncio.timeout(HOW_OLD_S):
-            barrier = await agent.servers.barrier("stale")
+            barrier = request.barrier or await agent.servers.barrier("stale")
     except NoLeader, TimeoutError:
         return {"X-Consul-KnownLeader": "false"}
     known = "true" if barrier.known_leader else "false"

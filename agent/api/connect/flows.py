@@ -89,9 +89,9 @@ async def simulate(request: Request, agent: Agent) -> Response:
     command = await changes_in(request)
     kinds = INTENTIONS, "service-defaults", GLOBAL[0]
     queries = [ConfigEntries(kind, with_peers=kind == INTENTIONS) for kind in kinds]
-    stored = [dict((await agent.results.fetch(query, token=request.token)).rows) for query in queries]
+    stored = [dict((await request.reads.fetch(query)).rows) for query in queries]
     origins = {site.name: Origin(site.name) for site in await linked_sites(request) if not site.is_peer}
-    denies = await local_denies(request, agent, Intentions())
+    denies = await local_denies(request, Intentions())
     found = await _of_all_hosts(request, agent, question)
 
     def changes() -> Iterable[Json]:

@@ -1,5 +1,7 @@
 """Read-only routes that explain an intention decision and lint a draft of intentions."""
 
+import asyncio
+
 from rostra.acl.intention_marks import LOCAL_DENY, is_local_deny, split_source
 from rostra.acl.permission import HttpRequest
 from rostra.agent.api.config_entry import entry_in
@@ -37,11 +39,11 @@ async def explain(request: Request, agent: Agent) -> Response:
             f"specify the call with ?source= and ?destination=; a parameter has up to {_CHARS_MAX} characters"
         )
     site, service = split_source(source)
-    entries = await _entries(request, agent, destination)
+    entries = await _entries(request, destination)
     if request.method == "POST":
         draft = await _draft(request)
         entries[key_of(draft)] = draft
-    denies = await local_denies(request, agent, IntentionsFor(destination, service))
+    denies = await local_denies(request, IntentionsFor(destination, service))
     origin = await origin_of(request, site, destination)
     policy = Policy(entries, await agent.intentions_default_allow(), denies, {site: origin})
     call = HttpRequest(method.upper() or "GET", path or "/", {}, {})
@@ -51,14 +53,14 @@ async def explain(request: Request, agent: Agent) -> Response:
 async def lint(request: Request, agent: Agent) -> Response:
     """Reports unreachable or overly permissive rules in a draft service-intentions entry. An invalid draft gets 400."""
     draft = await _draft(request)
-    entries = await _entries(request, agent, draft["Name"])
+    entries = await _entries(request, draft["Name"])
     found = zip(range(ERRORS_MAX), remarks(draft, entries.get, await agent.intentions_default_allow()))
     return json_response([{"Rule": remark.rule, "Text": str(remark)} for _, remark in found])
 
 
-async def local_denies(request: Request, agent: Agent, query: Intentions | IntentionsFor) -> dict[tuple[str, str], str]:
+async def local_denies(request: Request, query: Intentions | IntentionsFor) -> dict[tuple[str, str], str]:
     """Return the effects of local denies among the query's intentions, as `Policy` takes them."""
-    rows = (await agent.results.fetch(query, token=request.token)).rows.values()
+    rows = (await request.reads.fetch(query)).rows.values()
     return {
         (one.source, one.destination): one.meta[LOCAL_DENY]
         for row in rows
@@ -73,18 +75,18 @@ async def _draft(request: Request) -> Json:
     return entry
 
 
-async def _entries(request: Request, agent: Agent, destination: str) -> dict[EntryKey, Json]:
+async def _entries(request: Request, destination: str) -> dict[EntryKey, Json]:
     """Return all configuration entries that affect whether calls to the destination are allowed."""
     found: dict[EntryKey, Json] = {}
     own, general = (ConfigEntries(INTENTIONS, name, with_peers=True) for name in (destination, "*"))
-    for query in (own, general, ChainEntries(destination)):
-        found |= entries_in((await agent.results.fetch(query, token=request.token)).rows)
+    for result in await asyncio.gather(*map(request.reads.fetch, (own, general, ChainEntries(destination)))):
+        found |= entries_in(result.rows)
     return found
 
 
 _OF_A_CALL = parameters("source destination method path")
 ROUTES = (
     Route("GET", "/v1/connect/intentions/explain", explain, at_servers, query=_OF_A_CALL),
-    Route("POST", "/v1/connect/intentions/explain", explain, at_servers, query=_OF_A_CALL),
-    Route("POST", "/v1/connect/intentions/lint", lint, at_servers, query=parameters()),
+    Route("POST", "/v1/connect/intentions/explain", explain, at_servers, query=_OF_A_CALL, only_reads=True),
+    Route("POST", "/v1/connect/intentions/lint", lint, at_servers, query=parameters(), only_reads=True),
 )

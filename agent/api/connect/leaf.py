@@ -79,7 +79,7 @@ async def authorize(request: Request, agent: Agent) -> Response:
         raise BadRequest("Bad request: ClientCertURI not a valid Service identifier")
     if deny := agent.proxies.host_denies.find(client.service, target):
         return json_response({"Authorized": False, "Reason": f"Matched host deny: {deny}"})
-    trust = (await agent.results.fetch(Roots(), token=request.token)).rows.get("", ("", ""))
+    trust = (await request.reads.fetch(Roots())).rows.get("", ("", ""))
     is_local = not trust[0] or client.trust_domain == trust[0]
     default_allow = agent.config.intentions_default_allow
     sites = await linked_sites(request) if not is_local or "@" in uri else []
@@ -87,7 +87,7 @@ async def authorize(request: Request, agent: Agent) -> Response:
     if is_ambiguous(uri, (site.trust_domain for site in sites)):
         return json_response({"Authorized": False, "Reason": "Identity names two trust domains"})
     if is_local:
-        rows = (await agent.results.fetch(IntentionsFor(target, client.service), token=request.token)).rows
+        rows = (await request.reads.fetch(IntentionsFor(target, client.service))).rows
         intentions = [read_row(IntentionRow, row) for row in rows.values()]
         return json_response(_verdict(*decide(client.service, target, intentions, default_allow)))
     if site is None:
@@ -182,7 +182,7 @@ ROUTES = (
         query=parameters("index wait ns"),
         forwards=False,
     ),
-    no_dc_route("POST", "/v1/agent/connect/authorize", authorize, once_read),
+    no_dc_route("POST", "/v1/agent/connect/authorize", authorize, once_read, only_reads=True),
     no_dc_route(
         "GET",
         "/v1/agent/connect/proxy/{id}",

@@ -104,7 +104,7 @@ def _report(revocation: Revocation) -> dict[str, object]:
 
 async def revoked(request: Request, agent: Agent) -> Response:
     """Lists the revoked node keys."""
-    answer = await agent.results.fetch(RevokedKeys(), token=request.token)
+    answer = await request.reads.fetch(RevokedKeys())
     rows = (read_row(RevokedRow, row) for row in answer.rows.values())
     return json_response({"KeyHash": r.key_hash, "Node": r.name, "At": show_time(r.at_ms / 1000)} for r in rows)
 

@@ -26,7 +26,7 @@ async def status(request: Request, agent: Agent) -> Response:
 
     Beyond Consul: in Consul, one wrong check can remove all instances of a service at once.
     """
-    rows = (await agent.results.fetch(GuardState(), token=request.token)).rows
+    rows = (await request.reads.fetch(GuardState())).rows
     settings = read_row(GuardRow, rows[SETTINGS_KEY])
     held = (read_row(LossRow, row) for key, row in rows.items() if key != SETTINGS_KEY)
     return json_response(

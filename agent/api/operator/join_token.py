@@ -40,7 +40,7 @@ async def create(request: Request, agent: Agent) -> Response:
 
 async def tokens(request: Request, agent: Agent) -> Response:
     """Lists the join tokens without their secrets, and the nodes that joined with each."""
-    answer = await agent.results.fetch(JoinTokens(), token=request.token)
+    answer = await request.reads.fetch(JoinTokens())
     rows = [read_row(JoinTokenRow, row) for row in answer.rows.values()]
     return json_response(
         [

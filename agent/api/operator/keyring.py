@@ -61,7 +61,7 @@ def _is_local(request: Request) -> bool:
 
 
 async def _refusal(request: Request, agent: Agent, why: str, *, is_local: bool) -> HttpError:
-    found = await agent.results.fetch(Members(), token=request.token)
+    found = await request.reads.fetch(Members())
     rows = (read_row(MemberRow, row) async for _, row in found)
     alive = [row async for row in rows if row.status == "alive"]
     servers = [f"{row.name}.{agent.datacenter}" async for row in each_in_slices(alive) if row.role == "server"]

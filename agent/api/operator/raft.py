@@ -97,12 +97,14 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
                     await agent.servers.barrier("default")
             except NoLeader, TimeoutError:
                 raise NoLeader("No cluster leader: use ?stale for this server's last known list") from None
-    answer = await agent.servers.call(RAFT_CONFIGURATION, {"stale": stale}, caller=request.caller)
-    waiting = () if stale else await agent.servers.call(RAFT_WAITING, {}, caller=request.caller)
-    last_index: dict[str, int] = {}  # by server ID; only the leader knows them
-    if not stale:
-        with suppress(RostraError):
-            last_index = {row["id"]: row["last_index"] for row in (await _health(request, agent))["servers"]}
+    configuration = agent.servers.call(RAFT_CONFIGURATION, {"stale": stale}, caller=request.caller)
+    if stale:
+        answer, waiting, last_index = await configuration, (), {}
+    else:
+        waiting_servers = agent.servers.call(RAFT_WAITING, {}, caller=request.caller)
+        answer, waiting, last_index = await asyncio.gather(
+            configuration, waiting_servers, _last_indexes(request, agent)
+        )
     servers = [
         {
             **_server(row),
@@ -258,7 +260,7 @@ async def state(request: Request, agent: Agent) -> Response:
     """
     answer = await _health(request, agent)
     names = tuple(row["name"] for row in answer["servers"])
-    nodes = (await agent.results.fetch(Nodes(only=names), token=request.token)).rows
+    nodes = (await request.reads.fetch(Nodes(only=names))).rows
     metas = {name: read_row(NodeRow, row).meta for name, row in nodes.items()}
     servers = {
         row["id"]: {
@@ -285,6 +287,13 @@ async def state(request: Request, agent: Agent) -> Response:
         "ReadReplicas": [row["id"] for row in answer["servers"] if row["suffrage"] == REPLICA],
     }
     return json_response(body)
+
+
+async def _last_indexes(request: Request, agent: Agent) -> dict[str, int]:
+    """Return the last Raft index of each server by its ID. Only the leader knows them."""
+    with suppress(RostraError):
+        return {row["id"]: row["last_index"] for row in (await _health(request, agent))["servers"]}
+    return {}
 
 
 async def _health(request: Request, agent: Agent) -> ClusterHealth:

@@ -20,7 +20,7 @@ from rostra.agent.cluster.access.token_changes import TokenChanges
 from rostra.agent.cluster.access.token_rules import TokenResolver
 from rostra.agent.cluster.access.token_watches import NOT_KNOWN_HERE, UNKNOWN_TOKEN, TokenState, TokenStore
 from rostra.agent.cluster.contact import Phase
-from rostra.agent.cluster.interface import Servers
+from rostra.agent.cluster.interface import Barrier, Servers
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.server.state.access.acl import token_hash
 from rostra.wire.caller import Caller
@@ -39,6 +39,7 @@ RECENT_S = 0.5
 class Known(NamedTuple):
     can: Authorizer
     who: str  # the token's name in error messages
+    barrier: Barrier | None = None  # the default barrier that has confirmed them for this request, if one was sent
 
 
 class AgentAuthorizers:
@@ -102,11 +103,12 @@ class AgentAuthorizers:
         is_cached = caller.token in self._known or is_stored
         is_cached &= self._down_policy not in ("deny", "allow")
         began = time.clock_gettime(time.CLOCK_BOOTTIME)
+        barrier = None
         try:
             if self._servers.barrier_now("default", only_permissions=True) is None:
                 self._fail_in_long_outage()
                 async with asyncio.timeout(FRESH_S if is_cached else ASK_S):
-                    await self._servers.barrier("default")
+                    barrier = await self._servers.barrier("default")
             self._confirmed_at = began
         except NoLeader, TimeoutError:
             has_leader = False
@@ -126,7 +128,7 @@ class AgentAuthorizers:
         if store and not has_leader and store.phase >= Phase.CUT_OFF and store.is_refused(caller.token):
             raise Denied("ACL not found: the token has expired", Reason.UNKNOWN_TOKEN)
         if cached is not None:
-            return cached[0]
+            return cached[0] if barrier is None else Known(cached[0].can, cached[0].who, barrier)
         self._fail_in_long_outage()
         version = self._changes.version
         try:
@@ -144,9 +146,8 @@ class AgentAuthorizers:
         if store and has_leader:
             store.note_use(caller.token)
             store.put(caller.token, state)
-        known = Known(state.can, state.who)
-        self._known[caller.token] = known, token_hash(caller.token), version
-        return known
+        self._known[caller.token] = Known(state.can, state.who), token_hash(caller.token), version
+        return Known(state.can, state.who, barrier)
 
 
 def with_recovery_token(

@@ -2,6 +2,7 @@
 
 import time
 from collections import OrderedDict
+from itertools import islice
 from typing import Any
 
 from rostra.agent.cluster.caching.entry import CacheKey, Entry
@@ -19,31 +20,27 @@ class Bases:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self.bytes_used = 0
-        #: key -> (entry, its size when it was added, the time of that), oldest first
-        self._kept: OrderedDict[CacheKey, tuple[Entry[Any], int, float]] = OrderedDict()
-
-    def get(self, key: CacheKey) -> Entry[Any] | None:
-        return self._kept[key][0] if key in self._kept else None
+        self.entries: OrderedDict[CacheKey, Entry[Any]] = OrderedDict()  # oldest first
+        self._added: dict[CacheKey, tuple[int, float]] = {}  # the size of each entry when it was added, and that time
 
     def add(self, key: CacheKey, entry: Entry[Any]) -> None:
         self.discard(key)
         now = time.monotonic()
-        expired = 0
-        while self._kept:
-            oldest, (_, _, added_at) = next(iter(self._kept.items()))
-            if self.bytes_used + entry.bytes_used <= self._bytes_max:
-                if now - added_at < KEPT_S or expired == _EXPIRED_PER_ADDITION:
-                    break
-                expired += 1
-            self.discard(oldest)
-        self._kept[key] = entry, entry.bytes_used, now
+        for oldest in list(islice(self.entries, _EXPIRED_PER_ADDITION)):
+            if now - self._added[oldest][1] > KEPT_S:
+                self.discard(oldest)
+        while self.entries and self.bytes_used + entry.bytes_used > self._bytes_max:
+            self.discard(next(iter(self.entries)))
+        self.entries[key] = entry
+        self._added[key] = entry.bytes_used, now
         self.bytes_used += entry.bytes_used
 
     def discard(self, key: CacheKey) -> None:
-        if key in self._kept:
-            self.bytes_used -= self._kept.pop(key)[1]
+        if self.entries.pop(key, None) is not None:
+            self.bytes_used -= self._added.pop(key)[0]
 
     def clear(self) -> None:
-        free_in_slices(self._kept)
-        self._kept = OrderedDict()
+        free_in_slices(self.entries)
+        self.entries = OrderedDict()
+        self._added = {}
         self.bytes_used = 0

@@ -48,6 +48,8 @@ LIVE_QUERY_BYTES_MAX = 4 << 20
 REFUSED_IDLE_S = 2.0
 
 _CacheKey = tuple[Query[object], bytes]  # the query, and the hash of the token
+#: Barriers that were sent after a request arrived. One is enough for all reads of the request in its mode.
+Barriers = dict[Mode, Barrier]
 
 
 class _Read(Struct, eq=False):
@@ -115,9 +117,11 @@ class Results:
         """Estimate the memory of all results and watches, in the unit of `tuning.MEMORY_PER_ROW`."""
         return self.entries.bytes_used // 1024 + sum(8 + 2 * len(live.rows) for live in self._lives.values())
 
-    async def fetch[R](self, query: Query[R], *, mode: Mode = "default", token: str = "") -> Entry[R]:
+    async def fetch[R](
+        self, query: Query[R], *, mode: Mode = "default", token: str = "", barriers: Barriers | None = None
+    ) -> Entry[R]:
         """Return the rows of `query` in key order, as fresh as the consistency `mode` requires. Raises RostraError."""
-        entry, _ = await self.fetch_with_barrier(query, mode=mode, token=token)
+        entry, _ = await self.fetch_with_barrier(query, mode=mode, token=token, barriers=barriers)
         if not entry.is_in_order:
             await entry.put_in_order()
         return entry
@@ -130,33 +134,40 @@ class Results:
         token: str = "",
         admission: Admission | None = None,
         begun: BegunReads | None = None,
+        barriers: Barriers | None = None,
     ) -> tuple[Entry[R], Barrier]:
         """Return the rows of `fetch` in any order, and the barrier reply, which has the server's leader status.
 
-        If `begun` has this read, it is taken from there and completed.
+        If `begun` has this read, it is taken from there and completed. A cached result needs no round trip if
+        `barriers` has one for `mode`. Otherwise this read's barrier is added to them.
         """
         reader = self._token_key(token)
+        key = query_id(query), reader
         if begun and (query, mode, token) in begun:
             entry, barrier = await begun.pop((query, mode, token))
         else:
-            if (entry := self.entries.find(query_id(query), reader)) is not None:
-                known = self.servers.barrier_now(mode)
+            if (entry := self.entries.find(*key)) is not None:
+                known = barriers[mode] if barriers and mode in barriers else self.servers.barrier_now(mode)
                 if known is None and entry.is_settled:
                     known = await self.servers.barrier(mode)
                 if known is not None and entry.valid and not known.is_behind:
                     self.hits += 1
                     self.last_barrier = known
                     entry.is_settled = True
+                    if barriers is not None:
+                        barriers[mode] = known
                     return entry, known
             self.misses += 1
-            entry, barrier = await self._batches[mode].read(query, token, reader)
+            entry, barrier = await self._batches[mode].read(query, token, key)
         self.last_barrier = barrier
         if barrier.is_behind:
             if (last_known := await self._last_known(query, reader, barrier)) is not None:
                 return last_known
             await self.servers.lag.caught_up_by(time.monotonic() + HOLD_S)
             return await self.fetch_with_barrier(query, mode=mode, token=token, admission=admission)
-        if entry is None and (entry := self.entries.find(query_id(query), reader)) is not None:
+        if barriers is not None:
+            barriers[mode] = barrier
+        if entry is None and (entry := self.entries.find(*key)) is not None:
             entry.is_settled = True
         elif entry is None:
             entry = await self._read_large((query, reader), token, barrier.index, admission)
@@ -168,11 +179,11 @@ class Results:
 
     def begin_unless_cached(self, query: Query[object], mode: Mode, token: str) -> Reading | None:
         """Add a read to the next batch, or return None if its result is cached and settled."""
-        reader = self._token_key(token)
-        if (entry := self.entries.find(query_id(query), reader)) is not None and entry.is_settled:
+        key = query_id(query), self._token_key(token)
+        if (entry := self.entries.find(*key)) is not None and entry.is_settled:
             return None
         self.misses += 1
-        return self._batches[mode].begin(query, token, reader)
+        return self._batches[mode].begin(query, token, key)
 
     async def _last_known[R](self, query: Query[R], reader: bytes, barrier: Barrier) -> tuple[Entry[R], Barrier] | None:
         """Return the agent's own result with its age, or None if the agent may have seen a later change of it."""
@@ -226,7 +237,8 @@ class Results:
     ) -> Entry[R]:
         query, reader = key
         answer = await self.servers.read(query, min_index=min_index, token=token)
-        entry = await Entry.of(answer, reader, self.entries.base(query_id(query), reader))
+        _, base = self.entries.prepare(query_id(query), reader)
+        entry = await Entry.of(answer, reader, base)
         entry.permissions_version = permissions_version
         # The answer was evaluated at min_index or later, and every change up to there was reported before it was sent.
         self.entries.add(query_id(query), entry, max(answer.index, min_index))

@@ -95,9 +95,17 @@ class Entries:
         self._entries.move_to_end(key)
         return entry
 
-    def base(self, query: Hashable, reader: bytes) -> Entry[Any] | None:
-        """Return the latest result of `query` that was read with this token, valid or not, or None."""
-        return self._entries.get((query, reader)) or self._bases.get((query, reader))
+    def prepare(self, query: Hashable, reader: bytes) -> tuple[bool, Entry[Any] | None]:
+        """Return whether a read should ask for the token's ACL rules, and the read's base.
+
+        The rules could let the token use a result that another token has read. The base is the latest result that was
+        read with this token, valid or not.
+        """
+        shared = self._entries.get((query, None))
+        if shared is not None and shared.reader == reader:
+            return False, shared
+        wants_rules = shared is not None and reader not in self._authorizers
+        return wants_rules, self._entries.get((query, reader)) or self._bases.entries.get((query, reader))
 
     def offer(self, base: Entry[Any]) -> Base | None:
         """Return the `base` of a `Read`, or None if the token may have other permissions by now."""
@@ -121,10 +129,6 @@ class Entries:
         if entry.key:
             self._borrowed.add(entry)
         return True
-
-    def needs_rules(self, query: Hashable, reader: bytes) -> bool:
-        """Return True if knowing the token's ACL rules could let it use a result that another token has read."""
-        return reader not in self._authorizers and (query, None) in self._entries
 
     def remember_rules(self, reader: bytes, can: PolicyAuthorizer, token_index: int = 0) -> None:
         """Keep a token's ACL rules, which must be as of the latest barrier, until they change."""
@@ -150,7 +154,7 @@ class Entries:
         entry.current_at = evaluated_at
         if not entry.is_settled:
             self._bases.discard((query, entry.reader))
-        if not entry.watch_keys or not self.has_same_token(entry):
+        if not entry.watch_keys or self.token_changes.has_changed(entry.dependencies[-1], entry.permissions_version):
             entry.valid = False
         elif changed_at > evaluated_at:
             entry.valid = False

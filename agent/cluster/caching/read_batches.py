@@ -20,7 +20,7 @@ from rostra.server.state.engine.protocols import Query
 from rostra.wire.errors import NoLeader, RostraError, from_wire
 from rostra.wire.reads.fetch import READS_MAX
 
-_Key = tuple[Hashable, bytes]  # the `query_id`, and the hash of the token
+ReadKey = tuple[Hashable, bytes]  # the `query_id`, and the hash of the token
 #: A read in flight. Its entry is None if the server ran only the barrier, for example because the result is large.
 Reading = asyncio.Future[tuple[Entry[Any] | None, Barrier]]
 #: The reads that were begun for one request, by query, mode and token.
@@ -34,6 +34,7 @@ class _Queued(Struct, eq=False):
     token: str
     queued_at: float
     waiters: dict[Reading, None] = field(default_factory=dict)
+    base: Entry[Any] | None = None  # as of the last time that it was sent
 
     def finish(self, entry: Entry[Any] | None, barrier: Barrier) -> None:
         if entry is not None and not entry.is_settled and len(self.waiters) > 1:
@@ -59,25 +60,24 @@ class ReadBatches:
         self._mode = mode
         self._entries = entries
         self._spawn = spawn
-        self._queue: OrderedDict[_Key, _Queued] = OrderedDict()  # oldest first
+        self._queue: OrderedDict[ReadKey, _Queued] = OrderedDict()  # oldest first
         self._task: asyncio.Task[None] | None = None
 
-    def begin(self, query: Query[object], token: str, reader: bytes) -> Reading:
-        """Queue a barrier and a read of `query`, which take one round trip. `reader` is the hash of `token`."""
-        queued = self._queue.setdefault((query_id(query), reader), _Queued(query, token, time.monotonic()))
+    def begin(self, query: Query[object], token: str, key: ReadKey) -> Reading:
+        """Queue a barrier and a read of `query`, which take one round trip."""
+        queued = self._queue.setdefault(key, _Queued(query, token, time.monotonic()))
         if self._task is None or self._task.done():
             self._task = self._spawn(self._send_all())
         reading: Reading = asyncio.get_running_loop().create_future()
         queued.waiters[reading] = None
         return reading
 
-    async def read[R](self, query: Query[R], token: str, reader: bytes) -> tuple[Entry[R] | None, Barrier]:
+    async def read[R](self, query: Query[R], token: str, key: ReadKey) -> tuple[Entry[R] | None, Barrier]:
         """Begin a read and wait for it. A cancelled read leaves the queue. Raises RostraError."""
-        reading = self.begin(query, token, reader)
+        reading = self.begin(query, token, key)
         try:
             return await reading
         except asyncio.CancelledError:
-            key = query_id(query), reader
             if (queued := self._queue.get(key)) is not None:
                 queued.waiters.pop(reading, None)
                 if not queued.waiters:
@@ -87,7 +87,7 @@ class ReadBatches:
             del reading  # its error holds this frame: that would be a cycle
 
     async def _send_all(self) -> None:
-        batch: list[tuple[_Key, _Queued]] = []
+        batch: list[tuple[ReadKey, _Queued]] = []
         while batch or self._queue:
             while self._queue and len(batch) < READS_MAX:
                 batch.append(self._queue.popitem(last=False))
@@ -100,24 +100,23 @@ class ReadBatches:
                 self._fail(batch, math.inf, NoLeader())
                 raise
 
-    async def _send(self, batch: list[tuple[_Key, _Queued]]) -> int:
+    async def _send(self, batch: list[tuple[ReadKey, _Queued]]) -> int:
         """Send a batch, and return how many of its reads the server answered in its time slice."""
-        entries = self._entries
-        bases = [entries.base(*key) for key, _ in batch]
-        reads = [
-            Read(queued.query, queued.token, entries.needs_rules(*key), base and entries.offer(base))
-            for (key, queued), base in zip(batch, bases)
-        ]
+        reads = []
+        for key, queued in batch:
+            wants_rules, base = self._entries.prepare(*key)
+            queued.base = base
+            reads.append(Read(queued.query, queued.token, wants_rules, base and self._entries.offer(base)))
         barrier, answers = await self._servers.fetch(self._mode, reads, batch[0][1].queued_at)
         # Nothing else has run since the barrier's invalidations were applied, so the answers are still current.
-        for (key, queued), base, answer in zip(batch, bases, answers):
+        for (key, queued), answer in zip(batch, answers):
             if isinstance(answer, RostraError):
                 queued.fail(answer)
             else:
-                queued.finish(None if answer is None else self._entry(key, base, answer, barrier), barrier)
+                queued.finish(None if answer is None else self._entry(key, queued.base, answer, barrier), barrier)
         return len(answers)
 
-    def _entry[R](self, key: _Key, base: Entry[R] | None, answer: ReadAnswer[R], barrier: Barrier) -> Entry[R] | None:
+    def _entry[R](self, key: ReadKey, base: Entry[R] | None, answer: ReadAnswer[R], barrier: Barrier) -> Entry[R] | None:
         """Return the cache's entry for `answer`, or None if it has the changes of a base that is no longer usable.
 
         A valid entry that the token may use is kept, with its rendered bodies.
@@ -128,16 +127,14 @@ class ReadBatches:
         if (entry := self._entries.find(query, reader)) is not None:
             entry.is_settled = True
             return entry
-        if answer.gone is None:
-            base = self._entries.base(query, reader)  # the barrier may have outdated a shared result
-        elif base is None or not self._entries.has_same_token(base):
+        if answer.gone is not None and (base is None or not self._entries.has_same_token(base)):
             return None
         entry = Entry(answer, reader) if base is None else Entry.after(base, answer, reader)
         entry.permissions_version = self._entries.permissions_version
         self._entries.add(query, entry, barrier.index)
         return entry
 
-    def _fail(self, batch: list[tuple[_Key, _Queued]], until: float, error: RostraError) -> None:
+    def _fail(self, batch: list[tuple[ReadKey, _Queued]], until: float, error: RostraError) -> None:
         """Fail and empty `batch`. Also fail the reads that were queued behind it before the time `until`."""
         while self._queue and next(iter(self._queue.values())).queued_at <= until:
             batch.append(self._queue.popitem(last=False))

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from rostra.agent.cluster.caching.cache import Admission, Results
+from rostra.agent.cluster.caching.cache import Admission, Barriers, Results
 from rostra.agent.cluster.caching.entries import query_id
 from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.live import Live
@@ -74,6 +74,7 @@ class RemoteResults(Results):
         token: str = "",
         admission: Admission | None = None,
         begun: BegunReads | None = None,
+        barriers: Barriers | None = None,
     ) -> tuple[Entry[R], Barrier]:
         """Read across the link, which has its own limits. A result's size is not known in time for `admission`."""
         key = (query, self._token_key(token))

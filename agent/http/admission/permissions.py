@@ -145,6 +145,7 @@ async def check_permissions(request: Request, agent: Agent, may: May) -> None:
             raise Denied(f"{DENIED}: {state.failure}") from None
         raise
     request.can = known.can
+    request.barrier = known.barrier
     if not may(known.can, request, agent):
         asked = f"{request.params} {agent.node_name}"
         raise HttpError(403, refusal(known.who, known.can, lambda can: may(can, request, agent), asked))

@@ -72,7 +72,10 @@ async def run_handler(request: Request, route: Route, agent: Agent, source: Sour
     `source` is given if the caller has already called `choose_source`.
     """
     began = time.monotonic()
-    run = await _run(Reads(request, route, agent, source or choose_source(request, route, agent)))
+    source = source or choose_source(request, route, agent)
+    if (request.method == "GET" or route.only_reads) and not request.may_block and source.has_barriers:
+        source.barriers = {} if request.barrier is None else {"default": request.barrier}
+    run = await _run(Reads(request, route, agent, source))
     own = run.reads  # a later run may be that of an equal request
     if own.dependencies:
         options = own.options

@@ -73,6 +73,7 @@ class Reads:
 
     def again(self, earlier: Sequence[Dependency] = ()) -> Reads:
         """Return an empty record for the driver's next run of the handler. `earlier` is as in `Stage`."""
+        self.source.barriers = None  # the next run must see later changes
         reads = Reads(self.request, self.route, self.agent, self.source)
         reads._options = self._options
         reads._stage = Stage(earlier=earlier)
@@ -115,6 +116,10 @@ class Reads:
         if not result.rows.is_in_order:
             await result.rows.put_in_order()
         return result.rows
+
+    async def fetch[R](self, query: Query[R]) -> Entry[R]:
+        """Run `query` with the caller's token in the default mode, without recording it. Raises RostraError."""
+        return await self.agent.results.fetch(query, token=self.request.token, barriers=self.source.barriers)
 
     async def last_watched_rows(self, query: Query[object]) -> RowSet[Any] | None:
         """Return the rows that the watch of a blocking query has received, or None. Call it after a failed read."""

@@ -13,7 +13,7 @@ from typing import Any, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from rostra.agent.cluster.caching.cache import Results
+from rostra.agent.cluster.caching.cache import Barriers, Results
 from rostra.agent.cluster.caching.known_locks import KeyQuery
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.caching.read_batches import BegunReads
@@ -105,6 +105,8 @@ class Source:
     large_read: LargeRead | None = None
     #: The reads that the fast path has begun for the request.
     begun_reads: BegunReads | None = None
+    #: The request's barriers so far, which also serve its other reads. None if the request writes or waits.
+    barriers: Barriers | None = None
 
     def __init__(self, agent: Agent, name: str, results: Results) -> None:
         self.agent = agent
@@ -136,7 +138,7 @@ class Source:
             await _fail_without_leader(offline, self.results, options.mode)
         slot = self.large_read
         entry, barrier = await self.results.fetch_with_barrier(
-            query, mode=options.mode, token=token, admission=slot, begun=self.begun_reads
+            query, mode=options.mode, token=token, admission=slot, begun=self.begun_reads, barriers=self.barriers
         )
         if slot is not None and len(entry.rows) >= CACHED_ROWS:
             await slot.admit()

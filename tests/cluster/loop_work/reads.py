@@ -1,7 +1,9 @@
 """The requests that are measured. A GET route without placeholders needs no example here."""
 
+import re
 from dataclasses import dataclass
 
+from rostra.agent import routes
 from tests.cluster.loop_work.data import FIRST, PEER
 
 
@@ -209,3 +211,18 @@ NOT_RUN = {
     "/v1/agent/monitor": "streams the process log without end, and reads no state",
     "/v1/agent/metrics/stream": "repeats /v1/agent/metrics without end",
 }
+
+
+def read_routes():
+    return [route for route in routes.all_routes() if route.method == "GET" and route.path not in NOT_RUN]
+
+
+def examples_of(route):
+    pattern = re.sub(r"\{\w+\}", ".+", route.path.replace("/v1/", "GET "))
+    return [one for one in EXAMPLES if re.fullmatch(pattern, one.name.partition("?")[0])]
+
+
+def all_reads():
+    others = [route.path.removeprefix("/v1/") for route in read_routes() if not examples_of(route)]
+    assert not [path for path in others if "{" in path], "add an example to EXAMPLES"
+    return [*map(Read, others), *EXAMPLES]

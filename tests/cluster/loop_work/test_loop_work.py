@@ -75,7 +75,7 @@ async def test_an_unsliced_route_and_command_are_named(meter, tmp_path, monkeypa
     monkeypatch.setattr(routes, "_MODULES", (*routes._MODULES, added))
     monkeypatch.setattr(kv.DeleteKey, "apply", unsliced_command)
     monkeypatch.setattr(data, "commands", lambda size: (kv.SetKey(str(n), b"") for n in range(size)))
-    cases = [case for case in all_reads() if case.path in ("unsliced", "status/leader")]
+    cases = [case for case in reads.all_reads() if case.path in ("unsliced", "status/leader")]
     cases.append(writes.Write("kv.delete", kv.DeleteKey("a")))
     found = growth(meter, *[await measure(meter, tmp_path, size, cases) for size in (SMALL, LARGE)])
     assert f"{__file__}:unsliced_route" in found.pop("GET unsliced")
@@ -83,9 +83,11 @@ async def test_an_unsliced_route_and_command_are_named(meter, tmp_path, monkeypa
 
 
 def test_every_important_parameter_has_an_example():
-    for route in read_routes():
+    for route in reads.read_routes():
         used = {
-            name for one in examples_of(route) for name in parse_qs(urlsplit(one.path).query, keep_blank_values=True)
+            name
+            for one in reads.examples_of(route)
+            for name in parse_qs(urlsplit(one.path).query, keep_blank_values=True)
         }
         assert reads.IMPORTANT_PARAMETERS.intersection(route.query or ()) <= used, route.path
 
@@ -104,24 +106,9 @@ def unsliced_command(command, tx):
     return len([key for key in tx.tables.kv.rows if key])
 
 
-def read_routes():
-    return [route for route in routes.all_routes() if route.method == "GET" and route.path not in reads.NOT_RUN]
-
-
-def examples_of(route):
-    pattern = re.sub(r"\{\w+\}", ".+", route.path.replace("/v1/", "GET "))
-    return [one for one in reads.EXAMPLES if re.fullmatch(pattern, one.name.partition("?")[0])]
-
-
-def all_reads():
-    others = [route.path.removeprefix("/v1/") for route in read_routes() if not examples_of(route)]
-    assert not [path for path in others if "{" in path], "add an example to reads.py"
-    return [*map(reads.Read, others), *reads.EXAMPLES]
-
-
 async def measure_all(meter, directory, pattern):
     """Return the results of the matching cases at both sizes."""
-    cases = [case for case in (*all_reads(), *writes.EXAMPLES) if re.search(pattern, case.name)]
+    cases = [case for case in (*reads.all_reads(), *writes.EXAMPLES) if re.search(pattern, case.name)]
     found = [
         await measure(meter, directory, size, cases) | measure_samples(meter, size, pattern) for size in (SMALL, LARGE)
     ]
