@@ -14,7 +14,7 @@ from rostra.agent.http.errors import HttpError, after_write, as_status_500, writ
 from rostra.agent.http.parameters import decode_body
 from rostra.agent.http.revocations import SOME_ACCESS, THE_TOKEN, may_have_secondaries
 from rostra.agent.http.routing import Request, Response, json_response
-from rostra.agent.views.api_json import Json
+from rostra.agent.views.api_json import Json, Shape
 from rostra.mesh.fields import Table
 from rostra.runtime.parsing.filter import ByName, Fields, Kind, compiled
 from rostra.server.state.access.acl import TokenRow, Tokens
@@ -83,10 +83,12 @@ def _method_json(row: MethodRow, *, is_listed: bool = False) -> Json:
     }
 
 
+_LISTED_METHODS = Shape(lambda key, row: _method_json(read_row(MethodRow, row), is_listed=True))
+
+
 async def methods(request: Request, agent: Agent) -> Response:
     """Lists the auth methods, without their configurations."""
-    rows = (read_row(MethodRow, row) async for _, row in await request.reads.rows(Methods()))
-    return json_response(_method_json(row, is_listed=True) async for row in rows)
+    return await request.reads.answer(Methods(), _LISTED_METHODS.all)
 
 
 async def method(request: Request, agent: Agent) -> Response:
@@ -176,11 +178,14 @@ def _binding_json(row: BindingRow) -> Json:
     }
 
 
+_BINDINGS = Shape(lambda key, row: _binding_json(read_row(BindingRow, row)))
+
+
 async def bindings(request: Request, agent: Agent) -> Response:
     """Lists the binding rules."""
-    rows = (read_row(BindingRow, row) async for _, row in await request.reads.rows(Bindings()))
     wanted = request.query.get("authmethod")
-    return json_response(_binding_json(row) async for row in rows if not wanted or row.method == wanted)
+    view = _BINDINGS.view(wanted, keep=lambda key, row: wanted in ("", read_row(BindingRow, row).method))
+    return await request.reads.answer(Bindings(), view)
 
 
 async def binding(request: Request, agent: Agent) -> Response:

@@ -391,7 +391,7 @@ _OF_NAMES = read_parameters("cached explain filter node-meta ns peer")
 _OF_NODE = read_parameters("explain filter ns peer")
 ROUTES = (
     Route("GET", "/v1/catalog/nodes", nodes, at_servers, query=read_parameters("explain filter near node-meta peer")),
-    Route("GET", "/v1/catalog/services", services, at_servers, query=_OF_NAMES, all_datacenters=True),
+    Route("GET", "/v1/catalog/services", services, at_servers, query=_OF_NAMES, all_datacenters=True, repeatable=True),
     Route(
         "GET",
         "/v1/catalog/service/{service}",
@@ -400,13 +400,25 @@ ROUTES = (
         query=_OF_INSTANCES,
         all_datacenters=True,
         shares_responses=True,
+        repeatable=True,
     ),
     Route(
-        "GET", "/v1/catalog/connect/{service}", connect, at_servers, query=_OF_INSTANCES - {"tag"}, all_datacenters=True
+        "GET",
+        "/v1/catalog/connect/{service}",
+        connect,
+        at_servers,
+        query=_OF_INSTANCES - {"tag"},
+        all_datacenters=True,
+        repeatable=True,
     ),
     Route("GET", "/v1/catalog/node/{node}", node, at_servers, query=_OF_NODE),
     Route(
-        "GET", "/v1/catalog/node-services/{node}", node_services, at_servers, query=_OF_NODE | {"merge-central-config"}
+        "GET",
+        "/v1/catalog/node-services/{node}",
+        node_services,
+        at_servers,
+        query=_OF_NODE | {"merge-central-config"},
+        repeatable=True,
     ),
     Route("GET", "/v1/catalog/gateway-services/{gateway}", gateway_services, at_servers, query=read_parameters("ns")),
     no_dc_route("GET", "/v1/catalog/datacenters", datacenters, anybody),

@@ -62,7 +62,14 @@ async def _gateways(request: Request, agent: Agent) -> dict[str, list[Json]]:
 
 _STATES = "/v1/internal/federation-states"
 ROUTES = (
-    Route("GET", _STATES, federation_states, at_servers, query=read_parameters()),
-    Route("GET", f"{_STATES}/mesh-gateways", mesh_gateways, at_servers, query=read_parameters()),
-    Route("GET", "/v1/internal/federation-state/{name}", federation_state, at_servers, query=read_parameters()),
+    Route("GET", _STATES, federation_states, at_servers, query=read_parameters(), repeatable=True),
+    Route("GET", f"{_STATES}/mesh-gateways", mesh_gateways, at_servers, query=read_parameters(), repeatable=True),
+    Route(
+        "GET",
+        "/v1/internal/federation-state/{name}",
+        federation_state,
+        at_servers,
+        query=read_parameters(),
+        repeatable=True,
+    ),
 )

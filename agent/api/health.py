@@ -191,6 +191,7 @@ ROUTES = (
         query=_OF_INSTANCES,
         all_datacenters=True,
         shares_responses=True,
+        repeatable=True,
     ),
     Route(
         "GET",
@@ -199,9 +200,12 @@ ROUTES = (
         at_servers,
         query=_OF_INSTANCES - {"tag"} | {"mesh"},
         all_datacenters=True,
+        repeatable=True,
     ),
-    Route("GET", "/v1/health/ingress/{service}", ingress, at_servers, query=_OF_INSTANCES - {"explain"}),
+    Route(
+        "GET", "/v1/health/ingress/{service}", ingress, at_servers, query=_OF_INSTANCES - {"explain"}, repeatable=True
+    ),
     Route("GET", "/v1/health/node/{node}", node, at_servers, query=read_parameters("explain filter ns peer")),
     Route("GET", "/v1/health/checks/{service}", checks, at_servers, query=_OF_CHECKS),
-    Route("GET", "/v1/health/state/{state}", state, at_servers, query=_OF_CHECKS),
+    Route("GET", "/v1/health/state/{state}", state, at_servers, query=_OF_CHECKS, repeatable=True),
 )

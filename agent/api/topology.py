@@ -251,6 +251,11 @@ async def topology(request: Request, agent: Agent) -> Response:
 
 ROUTES = (
     Route(
-        "GET", "/v1/internal/ui/service-topology/{service}", topology, reads_service, query=read_parameters("kind ns")
+        "GET",
+        "/v1/internal/ui/service-topology/{service}",
+        topology,
+        reads_service,
+        query=read_parameters("kind ns"),
+        repeatable=True,
     ),
 )

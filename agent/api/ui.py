@@ -235,16 +235,24 @@ def _sorted(names: set[str]) -> list[str] | None:
 
 
 ROUTES = (
-    Route("GET", "/v1/internal/ui/nodes", nodes, at_servers, query=read_parameters("filter ns peer")),
-    Route("GET", "/v1/internal/ui/node/{node}", node, at_servers, query=read_parameters("ns peer")),
-    Route("GET", "/v1/internal/ui/services", services, at_servers, query=read_parameters("filter ns peer")),
-    Route("GET", "/v1/internal/ui/catalog-overview", overview, at_servers, query=read_parameters()),
+    Route("GET", "/v1/internal/ui/nodes", nodes, at_servers, query=read_parameters("filter ns peer"), repeatable=True),
+    Route("GET", "/v1/internal/ui/node/{node}", node, at_servers, query=read_parameters("ns peer"), repeatable=True),
+    Route(
+        "GET",
+        "/v1/internal/ui/services",
+        services,
+        at_servers,
+        query=read_parameters("filter ns peer"),
+        repeatable=True,
+    ),
+    Route("GET", "/v1/internal/ui/catalog-overview", overview, at_servers, query=read_parameters(), repeatable=True),
     Route(
         "GET",
         "/v1/internal/ui/gateway-intentions/{gateway}",
         gateway_intentions,
         at_servers,
         query=read_parameters("ns"),
+        repeatable=True,
     ),
     Route("GET", "/v1/internal/ui/metrics-proxy/{name}", metrics_proxy, anybody, query=parameters()),
     Route(
@@ -253,5 +261,6 @@ ROUTES = (
         gateway_services,
         at_servers,
         query=read_parameters("ns"),
+        repeatable=True,
     ),
 )

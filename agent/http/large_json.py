@@ -1,7 +1,7 @@
 """Encodes large JSON values in slices. `json_response` leaves them to the driver, so a handler need not know.
 
 A value is large if it is a long list or dict, an iterator, or a short dict that holds such a value. An iterator becomes
-an array. The items of an array or of a long dict are each encoded at once.
+an array. An iterator's items are encoded one by one, and those of a long list or dict a slice at a time.
 """
 
 from collections.abc import AsyncIterator
@@ -29,6 +29,8 @@ async def encode_json(value: Any) -> bytes:
     """Return the value as JSON. It must not change meanwhile."""
     if not is_large(value):
         return orjson.dumps(value)
+    if type(value) is list or type(value) is tuple:
+        return await joined([orjson.dumps(some)[1:-1] async for some in in_slices(value)], b",", b"[", b"]")
     if type(value) is not dict:
         items = value if isinstance(value, AsyncIterator) else each_in_slices(value)
         # A copy: what orjson returns keeps the 4 KiB that were reserved for it.

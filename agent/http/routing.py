@@ -70,6 +70,8 @@ class Route(Struct, frozen=True):
       everybody else is refused.
     - `peer_is_source`: if true, `?peer=` selects the rows that were imported from that peer.
     - `only_reads`: like a GET, the handler changes nothing, so that one barrier serves all its reads.
+    - `repeatable`: the response depends on nothing but the request, the configuration and `request.reads`. The fast
+      path may then repeat it while all those results are current, however the handler has built it.
     """
 
     method: str
@@ -88,6 +90,7 @@ class Route(Struct, frozen=True):
     root: Literal["", "always", "local", "only"] = ""
     peer_is_source: bool = True
     only_reads: bool = False
+    repeatable: bool = False
 
     def accepts(self, parameter: str) -> bool:
         return self.query is None or parameter in self.query

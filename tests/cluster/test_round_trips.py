@@ -3,9 +3,10 @@
 Requests that are in flight together count as one round trip.
 """
 
+import math
+
 import pytest
 
-from rostra.runtime.process import tuning
 from rostra.wire.rpc import RpcClient
 from tests.cluster.loop_work import reads
 from tests.cluster.loop_work.site import running_site
@@ -13,8 +14,24 @@ from tests.cluster.loop_work.site import running_site
 pytestmark = pytest.mark.slow
 
 SIZE = 70
-#: The reads that take more: their number of round trips, and why.
-EXCEPTIONS = {}
+#: The first attempt fills the cache, and other work of the agent may fall into any.
+ATTEMPTS = 5
+#: The limits of the reads that take more, by the start of their path.
+EXCEPTIONS = {
+    # The agent checks the permission, and only then calls an RPC method or reads without the caller's token.
+    **dict.fromkeys(("agent/self", "agent/conditions", "agent/metrics/certificates", "internal/page/access"), 2),
+    **dict.fromkeys(("connect/flows", "connect/traffic/", "connect/connections", "connect/host-denies"), 2),
+    "internal/refused-": 2,
+    "internal/link-diagnosis": 3,
+    # The second step needs the result of the first.
+    **dict.fromkeys(("peering", "rostra/rollback/", "operator/autopilot/state"), 2),
+    "acl/token/self": 2,  # its index must not be newer than the token
+    "acl/token/0": 4,  # as acl/tokens, and then the reason why its secret is hidden
+    "acl/tokens": 3,  # the rows, the permission to see their secrets, and the secrets
+    "operator/raft/configuration": 2,  # without a leader, it fails at once
+    # They check permissions repeatedly: those of each service's token, or before each part of the stream.
+    **dict.fromkeys(("internal/registration-problems", "snapshot"), math.inf),
+}
 
 
 class RoundTrips:
@@ -36,18 +53,19 @@ class RoundTrips:
 
 
 async def test_a_repeated_read_takes_one_round_trip(tmp_path, monkeypatch):
-    for name in ("freeze_startup_objects", "disable_automatic_collection"):
-        monkeypatch.setattr(tuning, name, lambda: None)
     round_trips = RoundTrips(monkeypatch)
-    more = {}
+    too_many = {}
     async with running_site(tmp_path / "site", SIZE) as site:
         monkeypatch.setattr(site.api.agent.servers, "barrier_now", lambda *_, **__: None)  # as at a client agent
         for read in reads.all_reads():
-            counts = []
-            while len(counts) < 4 and min(counts, key=len, default="..")[1:]:  # other work may fall into any attempt
+            if isinstance(read, reads.RestrictedRead):  # it creates a token each time
+                continue
+            limit = next((limit for start, limit in EXCEPTIONS.items() if read.path.startswith(start)), 1)
+            for _ in range(ATTEMPTS):
                 round_trips.begun = []
                 await read.run(site)
-                counts.append(round_trips.begun)
-            if len(fewest := min(counts, key=len)) > 1 and type(read) is reads.Read:
-                more[read.name] = fewest
-    assert {name: len(begun) for name, begun in more.items()} == {name: n for name, (n, _) in EXCEPTIONS.items()}, more
+                if len(round_trips.begun) <= limit:
+                    break
+            else:
+                too_many[read.name] = round_trips.begun
+    assert too_many == {}

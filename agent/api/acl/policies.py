@@ -29,7 +29,7 @@ from rostra.agent.http.parameters import (
 )
 from rostra.agent.http.revocations import SOME_ACCESS
 from rostra.agent.http.routing import Request, Response, dump_json, json_response
-from rostra.agent.views.api_json import Json
+from rostra.agent.views.api_json import Json, Shape
 from rostra.mesh.fields import Table
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.parsing.hcl import SyntaxProblem, parse_entries
@@ -84,10 +84,12 @@ def _check_rules(text: str) -> _Checked:
     return _Checked("; ".join(warnings), "\n".join(lost))
 
 
+_LISTED = Shape(lambda key, row: policy_json(read_row(PolicyRow, row), is_listed=True))
+
+
 async def policies(request: Request, agent: Agent) -> Response:
     """Lists the policies, without their rules."""
-    rows = await request.reads.rows(Policies())
-    return json_response(policy_json(read_row(PolicyRow, row), is_listed=True) async for _, row in rows)
+    return await request.reads.answer(Policies(), _LISTED.all)
 
 
 async def policy(request: Request, agent: Agent) -> Response:

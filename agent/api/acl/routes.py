@@ -63,7 +63,9 @@ def routes(*table: tuple[str, str, Handler, May, str]) -> tuple[Route, ...]:
     for method, path, handler, may, names in table:
         is_read = method == "GET" and may is at_servers and handler not in (explain, who_can)
         query = read_parameters(names) if is_read else parameters(names)
-        route = Route(method, path, _enabled(handler), may, query=query, forwards=not path.startswith(_NOT_FORWARDED))
+        forwards = not path.startswith(_NOT_FORWARDED)
+        repeatable = is_read and not path.startswith("/v1/acl/token")  # a token's secret comes from an RPC method
+        route = Route(method, path, _enabled(handler), may, query=query, forwards=forwards, repeatable=repeatable)
         found.append(replace(route, body_bytes_max=_POLICY_BODY_BYTES_MAX) if handler is set_policy else route)
     return tuple(found)
 

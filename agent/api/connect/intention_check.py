@@ -16,7 +16,8 @@ from rostra.mesh.explain import explain_call
 from rostra.mesh.fields import ERRORS_MAX, Json
 from rostra.mesh.lint import remarks
 from rostra.mesh.plan import Policy
-from rostra.server.state.engine.rows import IntentionRow, read_row
+from rostra.server.state.engine.protocols import Query
+from rostra.server.state.engine.rows import ConfigEntryRow, IntentionRow, read_row
 from rostra.server.state.mesh.config_entry import ChainEntries, ConfigEntries
 from rostra.server.state.mesh.intention import Intentions, IntentionsFor
 from rostra.wire.errors import BadRequest
@@ -79,7 +80,8 @@ async def _entries(request: Request, destination: str) -> dict[EntryKey, Json]:
     """Return all configuration entries that affect whether calls to the destination are allowed."""
     found: dict[EntryKey, Json] = {}
     own, general = (ConfigEntries(INTENTIONS, name, with_peers=True) for name in (destination, "*"))
-    for result in await asyncio.gather(*map(request.reads.fetch, (own, general, ChainEntries(destination)))):
+    queries: tuple[Query[ConfigEntryRow], ...] = own, general, ChainEntries(destination)
+    for result in await asyncio.gather(*(request.reads.fetch(query) for query in queries)):
         found |= entries_in(result.rows)
     return found
 

@@ -44,6 +44,7 @@ from rostra.wire.methods.raft import (
     RaftServer,
     ServerHealth,
     ServerSelector,
+    WaitingServer,
 )
 from rostra.wire.methods.status import STATUS_LEADER, STATUS_PEERS
 from rostra.wire.values.durations import MILLISECOND, format_duration
@@ -98,8 +99,10 @@ async def raft_configuration(request: Request, agent: Agent) -> Response:
             except NoLeader, TimeoutError:
                 raise NoLeader("No cluster leader: use ?stale for this server's last known list") from None
     configuration = agent.servers.call(RAFT_CONFIGURATION, {"stale": stale}, caller=request.caller)
+    waiting: Sequence[WaitingServer] = ()
+    last_index: dict[str, int] = {}
     if stale:
-        answer, waiting, last_index = await configuration, (), {}
+        answer = await configuration
     else:
         waiting_servers = agent.servers.call(RAFT_WAITING, {}, caller=request.caller)
         answer, waiting, last_index = await asyncio.gather(
@@ -461,7 +464,12 @@ ROUTES = (
     Route("POST", "/v1/operator/raft/transfer-leader", transfer_leader, at_servers, query=parameters("id")),
     Route("PUT", "/v1/operator/raft/transfer-leader", transfer_leader, at_servers, query=parameters("id")),
     Route(
-        "GET", "/v1/operator/autopilot/configuration", configuration, at_servers, query=parameters("stale consistent")
+        "GET",
+        "/v1/operator/autopilot/configuration",
+        configuration,
+        at_servers,
+        query=parameters("stale consistent"),
+        repeatable=True,
     ),
     Route("PUT", "/v1/operator/autopilot/configuration", set_configuration, at_servers, query=parameters("cas")),
     Route("GET", "/v1/operator/autopilot/health", health, at_servers, query=parameters()),

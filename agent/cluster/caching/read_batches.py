@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct, field
 
-from rostra.agent.cluster.caching.entries import Entries, query_id
+from rostra.agent.cluster.caching.entries import Entries
 from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.interface import Barrier, Mode, Read, ReadAnswer, Servers
 from rostra.server.state.engine.protocols import Query
@@ -106,7 +106,8 @@ class ReadBatches:
         for key, queued in batch:
             wants_rules, base = self._entries.prepare(*key)
             queued.base = base
-            reads.append(Read(queued.query, queued.token, wants_rules, base and self._entries.offer(base)))
+            offer = None if base is None else self._entries.offer(base)
+            reads.append(Read(queued.query, queued.token, wants_rules, offer))
         barrier, answers = await self._servers.fetch(self._mode, reads, batch[0][1].queued_at)
         # Nothing else has run since the barrier's invalidations were applied, so the answers are still current.
         for (key, queued), answer in zip(batch, answers):
@@ -116,7 +117,9 @@ class ReadBatches:
                 queued.finish(None if answer is None else self._entry(key, queued.base, answer, barrier), barrier)
         return len(answers)
 
-    def _entry[R](self, key: ReadKey, base: Entry[R] | None, answer: ReadAnswer[R], barrier: Barrier) -> Entry[R] | None:
+    def _entry[R](
+        self, key: ReadKey, base: Entry[R] | None, answer: ReadAnswer[R], barrier: Barrier
+    ) -> Entry[R] | None:
         """Return the cache's entry for `answer`, or None if it has the changes of a base that is no longer usable.
 
         A valid entry that the token may use is kept, with its rendered bodies.

@@ -20,8 +20,9 @@ from msgspec import Struct
 from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.live import Live, Moment
 from rostra.agent.context import Agent
+from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.errors import HttpError
-from rostra.agent.http.fast_path.fast_reads import BODY_BYTES_MAX, FastRead
+from rostra.agent.http.fast_path.fast_reads import BODY_BYTES_MAX, AllEntries, FastRead
 from rostra.agent.http.large_json import encode_json
 from rostra.agent.http.reading.large_reads import LargeRead
 from rostra.agent.http.reading.read_headers import acl_filtered_header, anonymous, consistency_headers
@@ -89,8 +90,11 @@ async def run_handler(request: Request, route: Route, agent: Agent, source: Sour
         outcome.headers = (run.headers or _headers(run)) | outcome.headers
     if isinstance(outcome, HttpError):
         raise outcome
-    if outcome is reads.plain_response and len(outcome.body) <= BODY_BYTES_MAX:
-        outcome.fast_path = _fast_read(reads)
+    if len(outcome.body) <= BODY_BYTES_MAX:
+        if outcome is reads.plain_response and len(reads.dependencies) == 1:
+            outcome.fast_path = _fast_read(reads)
+        elif route.repeatable:
+            outcome.fast_path = _fast_read_of_all(reads)
     return outcome
 
 
@@ -267,7 +271,7 @@ def _cache_headers(run: _Run) -> dict[str, str]:
 def _fast_read(reads: Reads) -> FastRead | None:
     """Return the condition under which the response stays valid, if it depends on one current result of this site."""
     options = reads.options
-    if len(reads.dependencies) > 1 or reads.has_untracked_input or options.index or not reads.source.has_barriers:
+    if reads.has_untracked_input or options.index or not reads.source.has_barriers:
         return None
     result = reads.dependencies[0].result
     if result is None or result.age_s or options.stale_s_max:
@@ -279,3 +283,20 @@ def _fast_read(reads: Reads) -> FastRead | None:
         has_acls = reads.agent.config.acl_enabled and not options.is_public
         return FastRead(Moment(result.rows, has_acls=has_acls), "rights" if has_acls else None)
     return None
+
+
+def _fast_read_of_all(reads: Reads) -> FastRead | None:
+    """Return the same for the response of a `repeatable` route, which may depend on several results."""
+    options = reads.options
+    if reads.has_untracked_input or reads.request.may_block or options.cached or options.stale_s_max:
+        return None
+    if options.mode == "stale" and reads.route.may is not at_servers:
+        return None  # its permission check needs a default barrier
+    entries = []
+    for one in reads.dependencies:
+        if type(one.source) is not Source or one.role == "optional" or one.result is None or one.result.age_s:
+            return None
+        if not (isinstance(rows := one.result.rows, Entry) and rows.valid and rows.is_settled):
+            return None
+        entries.append(rows)
+    return FastRead(AllEntries(entries), options.mode) if entries and not reads.is_ahead_of_index else None

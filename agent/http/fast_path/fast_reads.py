@@ -53,10 +53,24 @@ INDEX_MARK = b"{index}"
 _Key = bytes | tuple[bytes, bytes]
 
 
+class AllEntries(Struct, eq=False):
+    """The query results from which one response was built."""
+
+    entries: list[Entry[Any]]
+
+    @property
+    def valid(self) -> bool:
+        return all(map(_IS_VALID, self.entries))
+
+
+_IS_VALID = attrgetter("valid")
+_Source = Entry[Any] | AllEntries | Moment
+
+
 class FastRead(Struct, eq=False):
     """The condition under which the fast path may send a cached response again.
 
-    `source` is the query result from which the response was built. It must still be valid after a check that `mode`
+    `source` has the query results from which the response was built. It must still be valid after a check that `mode`
     selects:
 
     - A consistency mode: ask a server which Raft index a read in that mode must reflect.
@@ -66,7 +80,7 @@ class FastRead(Struct, eq=False):
     `plain` is set if requests for other names may skip the handler: see `first_reads.py`.
     """
 
-    source: Entry[Any] | Moment
+    source: _Source
     mode: Mode | Literal["rights"] | None
     plain: tuple[Request, Route, PlainRead] | None = None
 
@@ -90,7 +104,7 @@ class CachedResponse:
 
     def __init__(
         self,
-        source: Entry[Any] | Moment,
+        source: _Source,
         mode: Mode | Literal["rights"] | None,
         head: FixedHead,
         body: bytes,
@@ -110,6 +124,15 @@ class CachedResponse:
         """Return the bytes that the normal path would send. `current` is from `current_headers`."""
         leader, date = current
         return b"".join((self._start, leader, self._middle, date, self._end, self._body))
+
+
+class _WithoutLeaderStatus(CachedResponse):
+    """The cached response of a route that has no consistency headers."""
+
+    __slots__ = ()
+
+    def encode(self, current: tuple[bytes, bytes]) -> bytes:
+        return super().encode((b"", current[1]))
 
 
 def _split_token(request: bytes) -> tuple[tuple[bytes, bytes], bytes]:
@@ -159,7 +182,8 @@ class FastReads:
         if self.enabled:
             read: FastRead = response.fast_path
             head = FixedHead(request, response.status, response.headers)
-            answer = CachedResponse(read.source, read.mode, head, response.body, len(request.raw))
+            cached = CachedResponse if "X-Consul-KnownLeader" in response.headers else _WithoutLeaderStatus
+            answer = cached(read.source, read.mode, head, response.body, len(request.raw))
             self.store(request.raw, answer, is_shareable=response.is_shareable)
 
     def store(self, request: bytes, answer: CachedResponse, *, is_shareable: bool) -> None:

@@ -112,6 +112,7 @@ class Reads:
         independently, so without `may_cache` they are used only while the servers are unreachable.
         """
         options = replace(self.options, mode=mode) if mode else self.options
+        self.has_untracked_input |= mode is not None
         result = await self._read(self.source.adapt(query), "cached input" if may_cache else "input", options)
         if not result.rows.is_in_order:
             await result.rows.put_in_order()
@@ -119,6 +120,7 @@ class Reads:
 
     async def fetch[R](self, query: Query[R]) -> Entry[R]:
         """Run `query` with the caller's token in the default mode, without recording it. Raises RostraError."""
+        self.has_untracked_input = True
         return await self.agent.results.fetch(query, token=self.request.token, barriers=self.source.barriers)
 
     async def last_watched_rows(self, query: Query[object]) -> RowSet[Any] | None:
@@ -171,6 +173,8 @@ class Reads:
         response = rows_response(body, rendered.count, missing, headers)
         if body is rendered.body:
             self.plain_response = response
+        else:
+            self.untracked()  # coordinates, or the age of the result
         return response
 
     async def answer_plain(self, plain: PlainRead, name: str) -> Response:

@@ -217,9 +217,13 @@ def read_routes():
     return [route for route in routes.all_routes() if route.method == "GET" and route.path not in NOT_RUN]
 
 
-def examples_of(route):
+def is_example(read, route):
     pattern = re.sub(r"\{\w+\}", ".+", route.path.replace("/v1/", "GET "))
-    return [one for one in EXAMPLES if re.fullmatch(pattern, one.name.partition("?")[0])]
+    return bool(re.fullmatch(pattern, read.name.partition("?")[0]))
+
+
+def examples_of(route):
+    return [one for one in EXAMPLES if is_example(one, route)]
 
 
 def all_reads():

@@ -5,12 +5,14 @@ import json
 import re
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from http.client import HTTPConnection
+from unittest.mock import patch
 from urllib.parse import quote
 
 from rostra.agent.cluster.connection.server_process import ServerProcess
 from rostra.agent.cluster.membership.node_settings import server_settings
 from rostra.agent.config import load
 from rostra.agent.wiring.running import RunningAgent
+from rostra.runtime.process import tuning
 from rostra.runtime.tls.secret import generate_secret
 from rostra.server.settings import ServerSettings
 from rostra.server.wiring.server import Server
@@ -39,13 +41,14 @@ class Site:
 
     async def request(self, method, path, body=None, status=200, token=MANAGEMENT_TOKEN):
         """Send a request from another thread, whose work is not counted."""
-        if "{old}" in path:
-            path = path.replace("{old}", str(self.old_index))
-        path = path.replace("{now}", str(self.node.store.index))
-        target = quote(f"/v1/{path}", safe="/?&=:")
-        reply = await self.api.call(method, target, body, {"X-Consul-Token": token})
+        reply = await self.api.call(method, self.target(path), body, {"X-Consul-Token": token})
         assert reply.status == status, (path, reply.status, reply.text)
         return reply
+
+    def target(self, path):
+        if "{old}" in path:
+            path = path.replace("{old}", str(self.old_index))
+        return quote(f"/v1/{path.replace('{now}', str(self.node.store.index))}", safe="/?&=:")
 
     @property
     def old_index(self):
@@ -82,6 +85,8 @@ async def running_site(directory, size):
     config = _config(directory)
     settings = server_settings(config)
     async with AsyncExitStack() as stack:
+        for name in ("freeze_startup_objects", "disable_automatic_collection"):  # the process is the test's
+            stack.enter_context(patch.object(tuning, name))
         server = Server(ServerSettings.from_map(settings))
         await server.start()
         stack.push_async_callback(server.stop)

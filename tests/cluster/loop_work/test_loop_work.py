@@ -20,7 +20,6 @@ import pytest
 from rostra.agent import routes
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.routing import Route, json_response
-from rostra.runtime.process import tuning
 from rostra.server.state.commands import COMMANDS
 from rostra.server.state.federation.link import LinkRow
 from rostra.server.state.key_value import kv
@@ -45,8 +44,6 @@ SELECTED = os.environ.get("ROSTRA_CASES", "")
 
 @pytest.fixture
 def meter(monkeypatch):
-    for name in ("freeze_startup_objects", "disable_automatic_collection"):
-        monkeypatch.setattr(tuning, name, lambda: None)
     return Meter(monkeypatch, inclusive=EXCEPTED)
 
 
