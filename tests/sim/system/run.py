@@ -25,6 +25,7 @@ from tests.sim.system.plan import Event, Plan
 from tests.sim.system.recovery import Recovery
 from tests.sim.system.workloads import changes
 from tests.sim.system.workloads.access import probe_defaults
+from tests.sim.system.workloads.listings import change_listing, poll_listing
 from tests.sim.system.workloads.lock_clients import TTL_S, Contender, draw_style
 from tests.sim.system.workloads.locks import Lock
 from tests.sim.system.workloads.registers import Registers, write_large_values
@@ -134,6 +135,9 @@ class Run:
                 *(partial(change.probe, host, world.rng(change.name, host)) for change in all_changes),
             ]
         world.operator.start_thread(partial(abandon_sessions, world, world.rng("sessions")))
+        world.operator.start_thread(partial(change_listing, world, world.rng("listing")))
+        for host in world.primary:
+            host.applications.append(partial(poll_listing, world, host, world.rng("polls", host)))
         rng = world.rng("contenders")
         self._contend(self._lock, rng.sample(world.primary, 3))
         for prefix in ("job", "cron"):  # a lost lock stays closed for a time, and the next incident needs a holder
