@@ -13,6 +13,8 @@ from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import fields
 from datetime import UTC, datetime
+from functools import lru_cache
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -27,6 +29,9 @@ BUCKETS_S = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.
 QUANTILES = (0.5, 0.9, 0.99)
 #: The minimum window that the quantiles cover. Totals since startup would hide the present.
 RECENT_S = 10.0
+
+#: The number of label sets whose text is kept for the next scrape.
+FORMATTED_LABELS_MAX = 4096
 
 Labels = tuple[tuple[str, str], ...]
 Series = tuple[str, Labels]
@@ -283,8 +288,8 @@ class Metrics:
             lines += [f"{metric}{end}{format_labels(labels)} {_number(value)}\n" for end, labels, value in samples]
 
         for kind, values in (("gauge", self.gauges()), ("counter", self.counters())):
-            for (name, labels), value in values:
-                add(name, kind, [("", labels, value)])
+            for name, series in groupby(values, lambda one: one[0][0]):
+                add(name, kind, [("", labels, value) for (_, labels), value in series])
         for (name, labels), h in self.histograms():
             if (short := name.removeprefix(self._prefix)) in self._summaries:
                 recent = [("", (*labels, ("quantile", str(q))), value) for q, value in h.quantiles().items()]
@@ -299,8 +304,14 @@ class Metrics:
         """Return the series that the show and hide rules allow, sorted by name, with the metric prefix added to each
         name.
         """
-        named = (((self._prefix + name, labels), values[name, labels]) for name, labels in sorted(values))
-        return [one for one in named if next(r for r in self._rules if one[0][0].startswith(r[1:]))[0] == "+"]
+        shown = {name: self._prefix + name for name in {name for name, _ in values} if self._shows(name)}
+        return [((shown[name], labels), values[name, labels]) for name, labels in sorted(values) if name in shown]
+
+    def _shows(self, name: str) -> bool:
+        for rule in self._rules:
+            if (self._prefix + name).startswith(rule[1:]):
+                return rule[0] == "+"
+        return False
 
     def _read_counters(self) -> dict[Series, float]:
         return self._counters | {series: read() for series, read in self._totals.items()}
@@ -322,17 +333,23 @@ class Metrics:
 
 def _buckets(histogram: Histogram, labels: Labels, per: int) -> Iterator[tuple[str, Labels, float]]:
     seen = 0
-    for bound, n in zip((*(_number(bound / per) for bound in histogram.bounds), "+Inf"), histogram.buckets):
+    for bound, n in zip(_bound_labels(histogram.bounds, per), histogram.buckets):
         seen += n
         yield "_bucket", (*labels, ("le", bound)), seen
     yield "_sum", labels, histogram.total / per
     yield "_count", labels, seen
 
 
+@lru_cache
+def _bound_labels(bounds: tuple[float, ...], per: int) -> tuple[str, ...]:
+    return (*(_number(bound / per) for bound in bounds), "+Inf")
+
+
 def _labels(labels: Mapping[str, str] | None) -> Labels:
     return tuple(sorted(labels.items())) if labels else ()
 
 
+@lru_cache(FORMATTED_LABELS_MAX)
 def format_labels(labels: Labels) -> str:
     if not labels:
         return ""
@@ -344,6 +361,8 @@ def _escape(value: str) -> str:
 
 
 def _number(value: float) -> str:
+    if type(value) is int:
+        return str(value)
     if math.isnan(value):
         return "NaN"
     return str(int(value)) if float(value).is_integer() else repr(float(value))
