@@ -186,7 +186,7 @@ def _headers_of(route: Route, found: Found) -> set[str]:
         *parameters.OTHER_REQUEST_HEADERS,
         *parameters.ERROR_HEADERS,
     }
-    names.update(parameters.READ_HEADERS if query & {"index", "stale"} or "reads" in found.names else ())
+    names.update(parameters.READ_HEADERS if query & {"index", "stale"} or "consistency_headers" in found.names else ())
     names.update(parameters.CACHE_HEADERS if "cached" in query else ())
     names.update(parameters.WRITE_HEADERS if route.method != "GET" else ())
     return names
