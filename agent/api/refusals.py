@@ -87,8 +87,9 @@ async def _token_problem(agent: Agent, service: LocalService) -> str:
     """Return why the servers would deny an update of this service, or ""."""
     if agent.authorize is None:
         return ""
+    authorize = agent.authorize_recent or agent.authorize  # not a barrier for each service
     try:
-        known = await agent.authorize(Caller(agent.tokens.of_service(service.token, from_file=bool(service.from_file))))
+        known = await authorize(Caller(agent.tokens.of_service(service.token, from_file=bool(service.from_file))))
     except Denied as error:
         return error.message
     name = service.row.name

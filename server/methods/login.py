@@ -10,6 +10,7 @@ import base64
 import hashlib
 import hmac
 import json
+import math
 import re
 import secrets
 import time
@@ -76,7 +77,7 @@ WAITING_MAX = 64
 THREADS = 8
 #: How long a login waits for a thread. An agent gives up after 10 s.
 TURN_S = 6.0
-#: Logouts within this time are batched into one Raft entry, because each entry invalidates all agents' caches.
+#: The shortest time between the Raft entries of logouts, each of which invalidates all agents' caches.
 TOGETHER_S = 0.5
 #: How long a user has to complete a login in the browser.
 STATE_S = 600
@@ -107,6 +108,7 @@ class Logins:
         self._turns: dict[str, asyncio.Semaphore] = {}
         self._refusals = RateLimited(log, 10.0)
         self._leaving: set[str] = set()
+        self._left_at = -math.inf
         self._left: SingleFlight[None] = SingleFlight(lambda _: self._leave(), spawn)
         self.table = method_table(
             handle(ACL_CHECK_METHOD, self.check_method, acl_write),
@@ -148,7 +150,8 @@ class Logins:
         return ()
 
     async def _leave(self) -> None:
-        await asyncio.sleep(TOGETHER_S)
+        await asyncio.sleep(self._left_at + TOGETHER_S - time.monotonic())
+        self._left_at = time.monotonic()
         self._node.set_audit_caller(None)  # the batch is not the work of the caller that started it
         leaving = tuple(self._leaving)
         if leaving:

@@ -91,7 +91,7 @@ class SetMethod(Struct, AclCommand, frozen=True):
     def apply(self, tx: Tx) -> None:
         row = self._row(tx.tables, tx.index)
         tx.put(tx.tables.methods, row.name, row)
-        tx.invalidate("table:acl")
+        tx.invalidate("table:acl", row.name)
 
     def _row(self, tables: Tables, index: int) -> MethodRow:
         """Return the row that this command would store. Raises BadRequest."""
@@ -247,7 +247,7 @@ class SetBinding(Struct, AclCommand, frozen=True):
     def apply(self, tx: Tx) -> None:
         row, _ = self._row(tx.tables, tx.index)
         tx.put(tx.tables.bindings, row.id, row)
-        tx.invalidate("table:acl")
+        tx.invalidate("table:acl", row.id)
 
     def _row(self, tables: Tables, index: int) -> tuple[BindingRow, MethodRow]:
         """Return the row that this command would store, and its auth method. Raises BadRequest."""
@@ -277,7 +277,7 @@ class DeleteBinding(Struct, AclCommand, frozen=True):
 
     def apply(self, tx: Tx) -> bool:
         """Return True if the binding rule existed."""
-        tx.invalidate("table:acl")
+        tx.invalidate("table:acl", self.id)
         return tx.delete(tx.tables.bindings, self.id) is not None
 
 

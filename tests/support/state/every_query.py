@@ -6,10 +6,10 @@ from msgspec import structs
 
 from rostra.server.state.commands import QUERIES
 from rostra.server.state.discovery.catalog import Deregister, Register
+from rostra.server.state.discovery.coordinate import UpdateCoordinates
 from rostra.server.state.federation.imported import ClaimImports, SetImportStatus, StoreImports
 from rostra.server.state.federation.link import ACTIVE, SetLink
 from rostra.server.state.federation.link_peering import EstablishPeering
-from rostra.server.state.discovery.coordinate import UpdateCoordinates
 from rostra.server.state.federation.site_trust import SetSiteTrust
 from rostra.server.state.history.commands import BeginHistory, EnableHistory
 from rostra.server.state.key_value.kv import DeleteKey, SetKey

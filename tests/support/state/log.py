@@ -22,7 +22,9 @@ class Log:
         self.entries: list[bytes] = []
         self.last: Applied
 
-    def apply(self, command: Any, client: tuple[str, int, int] = ("", 0, 0), at_ms: int = 0, actor: str = "") -> Applied:
+    def apply(
+        self, command: Any, client: tuple[str, int, int] = ("", 0, 0), at_ms: int = 0, actor: str = ""
+    ) -> Applied:
         data = encode_entry(command, cluster_id=CLUSTER, client=client, at_ms=at_ms, actor=actor)
         self.entries.append(data)
         self.last = apply(self.store, data)
