@@ -93,7 +93,7 @@ async def run_handler(request: Request, route: Route, agent: Agent, source: Sour
     if len(outcome.body) <= BODY_BYTES_MAX:
         if outcome is reads.plain_response and len(reads.dependencies) == 1:
             outcome.fast_path = _fast_read(reads)
-        elif route.repeatable:
+        elif route.repeatable and reads.dependencies:
             outcome.fast_path = _fast_read_of_all(reads)
     return outcome
 
@@ -299,4 +299,4 @@ def _fast_read_of_all(reads: Reads) -> FastRead | None:
         if not (isinstance(rows := one.result.rows, Entry) and rows.valid and rows.is_settled):
             return None
         entries.append(rows)
-    return FastRead(AllEntries(entries), options.mode) if entries and not reads.is_ahead_of_index else None
+    return None if reads.is_ahead_of_index else FastRead(AllEntries(entries), options.mode)

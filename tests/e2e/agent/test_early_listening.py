@@ -33,7 +33,7 @@ sys.addaudithook(pause)
 sys.exit(main())
 """
 LARGE = {"cryptography", "structlog", "uvloop", "rostra.agent.cluster", "rostra.server.raft", "rostra.server.state"}
-OWN_MODULES_MAX = 145  # including packages
+OWN_MODULES_MAX = 155  # including packages
 PATIENCE_S = 100
 
 

@@ -187,4 +187,4 @@ def test_no_other_module_tunes_the_collector_or_threads():
     setting = re.compile(r"\b(import gc|from gc|setswitchinterval|stack_size)\b")
     packages = ("acl", "agent", "cli", "connect", "connect_proxy", "dns", "mesh", "runtime", "server", "wire")
     found = [path for name in packages for path in (ROOT / name).rglob("*.py") if setting.search(path.read_text())]
-    assert found == [ROOT / "runtime/process/tuning.py"]
+    assert found == [ROOT / "cli/main.py", ROOT / "runtime/process/tuning.py"]  # a command must not import the latter
