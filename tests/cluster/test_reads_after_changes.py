@@ -125,12 +125,28 @@ async def test_changes_that_arrive_with_a_new_policy_are_not_used(world):
     assert b"k/001" not in await world.body(token=token)
 
 
-async def test_an_older_server_gets_no_base(world, monkeypatch):
+@pytest.mark.parametrize("obstacle", ["older server", "large base"])
+async def test_a_base_that_is_not_sent_still_spares_the_rendering(world, monkeypatch, obstacle):
     await world.body()
-    monkeypatch.setattr(world.link._client, "level", BASE_LEVEL - 1)
+    if obstacle == "older server":
+        monkeypatch.setattr(world.link._client, "level", BASE_LEVEL - 1)
+    else:
+        monkeypatch.setattr("rostra.agent.cluster.caching.entries.BASE_ROWS_MAX", ROWS - 1)
     await world.write(SetKey("k/005", b"new"))
     assert b"new" in await world.body()
     assert (world.sent[-1], world.encoded) == ("read", ["k/005"])
+
+
+async def test_changes_that_arrive_with_a_restore_are_not_used(world):
+    api = world.api
+    saved = (await api.call("GET", "/v1/snapshot", headers={"X-Consul-Token": MANAGEMENT_TOKEN})).body
+    for value in (b"new 1", b"new 2"):
+        await world.write(SetKey("k/000", value))
+        await world.body()
+    assert (await api.call("PUT", "/v1/snapshot", saved, {"X-Consul-Token": MANAGEMENT_TOKEN})).status == 200
+    await world.write(SetKey("k/001", b"later"))
+    body = await world.body()
+    assert (body.count(b"new"), body.count(b"later"), body.count(b"old")) == (0, 1, ROWS - 1)
 
 
 async def test_bases_count_towards_the_limit_and_expire(world, monkeypatch):

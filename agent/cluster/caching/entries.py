@@ -31,6 +31,8 @@ RULES_MAX = 16384
 DROPPED_MAX = 4096
 #: The number of tokens that are remembered to have used the results of other tokens.
 BORROWERS_MAX = 16384
+#: Changes are applied to a copy of the base's rows, which is made in one step. A larger result is read again in slices.
+BASE_ROWS_MAX = 32768
 
 
 def query_id(query: Query[object]) -> Hashable:
@@ -108,8 +110,8 @@ class Entries:
         return wants_rules, self._entries.get((query, reader)) or self._bases.entries.get((query, reader))
 
     def offer(self, base: Entry[Any]) -> Base | None:
-        """Return the `base` of a `Read`, or None if the token may have other permissions by now."""
-        if not self.has_same_token(base):
+        """Return the `base` of a `Read`, or None if it is too large, or the token may have other permissions by now."""
+        if len(base.rows) > BASE_ROWS_MAX or not self.has_same_token(base):
             return None
         return max(base.current_at, self._reported_index if base.valid else 0), base.watch_keys, base.hides
 
