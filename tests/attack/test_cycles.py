@@ -82,6 +82,29 @@ def test_a_connection_of_http_is_freed_when_it_ends(kind: str) -> None:
     uvloop.run(run())
 
 
+def test_a_handler_that_knows_its_task_is_freed_when_its_client_disconnects() -> None:
+    async def run() -> None:
+        has_begun = asyncio.Event()
+
+        async def interruptible(request, agent):
+            waiting = {asyncio.current_task(): request}  # as a read does that an outage may interrupt
+            has_begun.set()
+            await asyncio.Event().wait()
+            return waiting
+
+        api = await make_api([Route("GET", "/v1/waits", interruptible, anybody)])
+        gc.collect(0)
+        with socket.create_connection((api.host, api.port), 60) as client:
+            client.sendall(b"GET /v1/waits HTTP/1.1\r\nHost: x\r\n\r\n")
+            await has_begun.wait()
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        await eventually(lambda: not left())
+        await api.server.close(1.0)
+        await api.agent.results.close()
+
+    uvloop.run(run())
+
+
 @pytest.mark.parametrize(("port", "is_tls"), [(https, True), (grpc, True), (grpc, False)])
 def test_client_without_tls_or_http2_leaves_no_garbage(port, is_tls: bool, tmp_path) -> None:
     async def run() -> None:

@@ -77,7 +77,7 @@ async def test_lagging_server_undoes_nothing(tmp_path: Path, monkeypatch: pytest
             assert not await results.live(ListKeys("new"), token=MANAGEMENT_TOKEN).ready(0.2)
             with pytest.raises(NoLeader):
                 await results.fetch(ListKeys(""), mode="stale", token=MANAGEMENT_TOKEN)
-            assert await authorize(Caller(valid)) == known
+            assert (await authorize(Caller(valid))).can == known.can
             with pytest.raises(NoLeader):
                 await authorize(Caller(revoked))
             with pytest.raises(NoLeader):

@@ -314,8 +314,8 @@ class Connection(asyncio.Protocol):
             await self._serve_requests()
             if self._is_tls():  # closing gives a TLS transport only 30 s to send what it has buffered
                 await self._wait_for_reader(lambda: self._unsent_bytes() < BUFFER_BYTES_MAX)
-        except ConnectionError:
-            pass
+        except ConnectionError, asyncio.CancelledError:
+            pass  # a cancelled task would keep its traceback, and so any handler that refers to the task: a cycle
         except Exception as error:
             conditions.report_defect("HTTP API", error)
         finally:
