@@ -58,6 +58,7 @@ async def soak(cluster: SecuredCluster, out: Path, duration_s: float) -> None:
         stack.push_async_callback(mesh.close)
         await mesh.prepare()
         await api.prepare()
+        await api.fill_caches()
         records = stack.enter_context(closing(RecordWriter(out)))
 
         async def sample(number: int) -> None:

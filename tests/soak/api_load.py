@@ -13,6 +13,7 @@ import time
 import uuid
 from collections import deque
 from contextlib import suppress
+from itertools import batched
 from urllib.parse import quote
 
 import jwt
@@ -35,6 +36,8 @@ LARGE_BYTES = 256 << 10
 BATCH_KEYS = 63
 #: The number of transactions after which they are deleted.
 BATCHES_KEPT = 10
+#: Several caches have 4,096 entries, with one for each token or service identity.
+FILLING_TOKENS = 4608
 A = 1
 SRV = 33
 NOERROR = 0
@@ -42,7 +45,7 @@ NXDOMAIN = 3
 
 
 class ApiLoad:
-    """Call `prepare`, and then run the activities of `intervals_s`. `app` is the target of health checks."""
+    """Call `prepare` and `fill_caches`, and then run the activities of `intervals_s`. Health checks go to `app`."""
 
     def __init__(self, client: Client, app: App) -> None:
         self._client = client
@@ -84,6 +87,20 @@ class ApiLoad:
         for kind, name in (("policy", "jobs"), ("service", "${value.job}")):
             await send("s1", "PUT", "/v1/acl/binding-rule", {"AuthMethod": "jobs", "BindType": kind, "BindName": name})
         self._tokens.append(await self._log_in("s1", "first"))
+
+    async def fill_caches(self) -> None:
+        """Use more tokens and service identities than any cache holds. The logins alone would need many hours."""
+
+        async def use_token(number: int) -> None:
+            identity = {"ServiceIdentities": [{"ServiceName": f"filler-{number}"}]}
+            token = await self._client.json("s1", "PUT", "/v1/acl/token", identity)
+            for node in NODES:
+                path = f"/v1/health/service/filler-{number}"
+                await self._client.request(node, "GET", path, token=token["SecretID"])
+            await self._client.request("s1", "DELETE", f"/v1/acl/token/{token['AccessorID']}")
+
+        for numbers in batched(range(FILLING_TOKENS), 32, strict=True):
+            await asyncio.gather(*map(use_token, numbers))
 
     # -- tokens
 

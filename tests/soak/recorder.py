@@ -14,6 +14,8 @@ from tests.support.processes import Agent
 
 #: The registration log is rewritten at `wal.BYTES_MAX` plus twice the size of the registrations, here a few kB.
 REGISTRATION_LOG_BYTES_MAX = wal.BYTES_MAX + (128 << 10)
+#: Envoy keeps each removed listener, with about 0.5 MB, until the agent replaces it after 512 of them.
+ENVOY_BYTES_MAX = 384 << 20
 #: The gauges that are recorded, by kind of process. Proxies have no asyncio tasks.
 GAUGES = {
     "agent": {
@@ -47,7 +49,7 @@ async def record_node(client: Client, records: RecordWriter, node: str) -> None:
                 process=f"{node} {kind}",
                 pid=process.pid,
                 is_transient=kind == "other" or any(word.startswith(TRANSIENT_PREFIX) for word in words),
-                memory_bytes=process.memory_info().rss,
+                **_memory_use(process, kind),
                 descriptors=process.num_fds(),
                 threads=process.num_threads(),
                 cpu_s=round(sum(process.cpu_times()[:2]), 2),
@@ -74,6 +76,11 @@ def _kind_of(words: list[str]) -> str:
     if "rostra.connect_proxy" in command:
         return "proxy"
     return "envoy" if words[:1] == ["envoy"] else "other"
+
+
+def _memory_use(process: psutil.Process, kind: str) -> dict[str, int]:
+    rss = process.memory_info().rss
+    return {"envoy_bytes": rss, "envoy_bytes_max": ENVOY_BYTES_MAX} if kind == "envoy" else {"memory_bytes": rss}
 
 
 def _disk_use(agent: Agent, kind: str) -> dict[str, int]:

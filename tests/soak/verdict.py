@@ -27,11 +27,12 @@ MEASURES = {
 FLUCTUATING = frozenset({"descriptors", "tasks", "disk_bytes"})
 #: Shown but not judged: a pool starts a thread whenever its concurrency reaches a new peak, and one thread is over 5%.
 INFORMATIVE = frozenset({"threads"})
-#: Logs that take longer than an hour to fill, with their titles. Samples state each one's limit as `NAME_max`.
+#: What takes longer than an hour to reach its limit, with their titles. Samples state each one's limit as `NAME_max`.
 LIMITED = {
     "registration_log_bytes": "Registration log",
     "flow_log_bytes": "Flow log",
     "health_history_bytes": "Health history",
+    "envoy_bytes": "Memory of an Envoy",
 }
 
 
