@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -38,7 +39,7 @@ async def new_token(api, service):
     return await manage(api, "PUT", "acl/token", body)
 
 
-async def test_deleting_a_token_leaves_the_watches_and_results_of_others_alone(tmp_path):
+async def test_deleting_a_token_leaves_the_watches_and_results_of_others_alone(tmp_path, monkeypatch):
     async with acl_cluster(tmp_path) as (server, (api,)):
         node = server.node
         results = api.agent.results
@@ -74,7 +75,8 @@ async def test_deleting_a_token_leaves_the_watches_and_results_of_others_alone(t
         assert kept not in rechecked
         assert watch.is_confirmed
         assert all(entry.valid for entry in entries)
-        assert await api.agent.authorize(Caller(kept)) is known
+        monkeypatch.setattr(api.agent.servers, "call", AsyncMock(side_effect=AssertionError("it is resolved again")))
+        assert (await api.agent.authorize(Caller(kept))).can is known.can
 
 
 async def test_largest_policy_is_compiled_once_in_a_thread_while_its_requests_wait(tmp_path, monkeypatch):

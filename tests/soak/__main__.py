@@ -35,6 +35,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=Path("build/soak"), help="output directory (default build/soak)")
     arguments = parser.parse_args()
     arguments.out.mkdir(parents=True, exist_ok=True)
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell starts a background job with it ignored
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))  # stop the agents, as for Ctrl-C
     with closing(Processes()) as processes:
         cluster = SecuredCluster(processes)
