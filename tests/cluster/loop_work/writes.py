@@ -124,8 +124,11 @@ def _tombstones(size):
 
 
 def _session_with_locks(size, prefix="held"):
-    """Each case needs a prefix of its own, because the locks of an earlier one stay closed."""
-    yield session.CreateSession("holder", "edge", behavior="delete", node_checks=())
+    """Each case needs a prefix of its own, because the locks of an earlier one stay closed.
+
+    The lock delay is always over at the later restore, whose work would otherwise depend on the machine's speed.
+    """
+    yield session.CreateSession("holder", "edge", lock_delay_ms=1, behavior="delete", node_checks=())
     yield from (kv.SetKey(f"{prefix}/{n}", b"", acquire="holder") for n in range(size))
 
 
