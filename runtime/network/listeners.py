@@ -12,8 +12,6 @@ from contextlib import suppress
 from itertools import islice
 from os import PathLike
 
-from rostra.wire.values.address import is_own_address
-
 _ESTABLISHED = "01"
 _LISTEN = "0A"
 
@@ -44,13 +42,6 @@ def implies_ipv4(hosts: Iterable[str]) -> bool:
     """Return whether the addresses of one port have a `::` that may stand for IPv4 too, because none is IPv4."""
     listed = set(hosts)
     return "::" in listed and all(":" in host for host in listed)
-
-
-def serves(addresses: Iterable[str], host: str) -> bool:
-    """Return whether connections to `host` reach a listener on one of these local addresses. Raises OSError."""
-    bound = set(addresses)
-    named = {str(at[0]) for *_, at in socket.getaddrinfo(host, None)}
-    return bool(bound & named) or (bool(bound & {"0.0.0.0", "::"}) and any(map(is_own_address, named)))
 
 
 def listens(path: PathLike[str]) -> bool:

@@ -84,7 +84,7 @@ def _token_of(config: Config, service: str) -> str:
 
 def is_address_of(config: Config, url: str) -> bool:
     """Return whether the agent of this configuration serves its API at this URL."""
-    from rostra.runtime.network.listeners import serves
+    from rostra.cli.commands.shared.local_listener import serves
 
     if url.startswith("unix://"):
         return False  # it is used as given

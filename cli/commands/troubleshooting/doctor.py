@@ -239,7 +239,7 @@ def _is_socket_of(config: Config, url: str) -> bool:
 
 def _confirms_dns_settings(config: Config, client: Client) -> bool:
     """Return whether the agent reports that it serves DNS at the addresses and for the domain of `config`."""
-    from rostra.runtime.network.listeners import serves
+    from rostra.cli.commands.shared.local_listener import serves
 
     try:
         reported = client.get(path("agent", "self"))["DebugConfig"]
