@@ -58,8 +58,8 @@ async def soak(cluster: SecuredCluster, out: Path, duration_s: float) -> None:
         mesh = MeshLoad(client, app, echo)
         stack.push_async_callback(mesh.close)
         await mesh.prepare()
+        await api.fill_caches()  # first, because the token of `prepare` expires
         await api.prepare()
-        await api.fill_caches()
         records = stack.enter_context(closing(RecordWriter(out)))
 
         async def sample(number: int) -> None:

@@ -45,7 +45,7 @@ NXDOMAIN = 3
 
 
 class ApiLoad:
-    """Call `prepare` and `fill_caches`, and then run the activities of `intervals_s`. Health checks go to `app`."""
+    """Call `fill_caches` and `prepare`, and then run the activities of `intervals_s`. Health checks go to `app`."""
 
     def __init__(self, client: Client, app: App) -> None:
         self._client = client
