@@ -516,6 +516,6 @@ ROUTES = (
     Route("GET", "/v1/config/schema/{kind}", schema, anybody, query=parameters()),
     Route("GET", "/v1/config/{entry}", read, at_servers, query=read_parameters("filter ns")),
     Route("DELETE", "/v1/config/{entry}", delete, at_servers, query=parameters("cas ns")),
-    Route("GET", "/v1/discovery-chain/{service}", chain, reads_service, query=_OF_CHAINS, repeatable=True),
+    Route("GET", "/v1/discovery-chain/{service}", chain, reads_service, query=_OF_CHAINS),
     Route("POST", "/v1/discovery-chain/{service}", chain, reads_service, query=_OF_CHAINS, only_reads=True),
 )

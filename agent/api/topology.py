@@ -256,6 +256,5 @@ ROUTES = (
         topology,
         reads_service,
         query=read_parameters("kind ns"),
-        repeatable=True,
     ),
 )

@@ -237,8 +237,6 @@ async def _respond_with(
     if difference is _CHAIN:
         if response.status == 200 and is_replaced():
             response.body = dump_json(_with_partitions(orjson.loads(response.body)))
-        else:
-            response.fast_path = None  # each request is counted
     elif difference is _ROUTE_TIMEOUTS:
         if response.status == 200 and _TIMEOUT_FILTER.search(response.body) and is_replaced():
             response.body = _TIMEOUT_FILTER.sub(_in_nanoseconds, response.body)

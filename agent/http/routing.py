@@ -71,7 +71,8 @@ class Route(Struct, frozen=True):
     - `peer_is_source`: if true, `?peer=` selects the rows that were imported from that peer.
     - `only_reads`: like a GET, the handler changes nothing, so that one barrier serves all its reads.
     - `repeatable`: the response depends on nothing but the request, the configuration and `request.reads`. The fast
-      path may then repeat it while all those results are current, however the handler has built it.
+      path may then repeat it while all those results are current, however the handler has built it. `may` must be
+      `at_servers`.
     """
 
     method: str

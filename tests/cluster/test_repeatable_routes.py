@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.blocking import driver
 from rostra.server.state.access.acl import SetPolicy
 from rostra.server.state.discovery.catalog import Register
@@ -25,14 +26,18 @@ CHANGES = (
     SetPolicy(FIRST, {"name": "policy-0", "description": "new", "rules": ""}, exists=True),
     ChangeEntries(({"Kind": "service-resolver", "Name": "web", "ConnectTimeout": 7_000_000_000},)),
 )
-#: Such a response depends on more than the recorded reads. A chain is counted as a difference from current Consul.
-NOT_REPEATED = re.compile("near=|peer=|cached|explain|discovery-chain")
+#: Such a response depends on more than the recorded reads.
+NOT_REPEATED = re.compile("near=|peer=|cached|explain")
 
 
 async def respond(site, path, unique=""):
     """Return the status, the headers without the date, and the body."""
     reply = await site.api.call("GET", site.target(path), headers={"X-Consul-Token": MANAGEMENT_TOKEN, "X-N": unique})
     return reply.status, [header for header in reply.headers.items() if header[0] != "Date"], reply.body
+
+
+def test_no_repeated_response_skips_a_permission_check_of_the_agent():
+    assert [route.path for route in reads.read_routes() if route.repeatable and route.may is not at_servers] == []
 
 
 async def test_a_repeated_response_is_current_and_needs_no_handler(tmp_path, monkeypatch):

@@ -290,8 +290,8 @@ def _fast_read_of_all(reads: Reads) -> FastRead | None:
     options = reads.options
     if reads.has_untracked_input or reads.request.may_block or options.cached or options.stale_s_max:
         return None
-    if options.mode == "stale" and reads.route.may is not at_servers:
-        return None  # its permission check needs a default barrier
+    if reads.route.may is not at_servers:
+        return None  # the agent's check may have used outdated permissions, which no result's validity reflects
     entries = []
     for one in reads.dependencies:
         if type(one.source) is not Source or one.role == "optional" or one.result is None or one.result.age_s:
