@@ -40,6 +40,17 @@ def test_no_repeated_response_skips_a_permission_check_of_the_agent():
     assert [route.path for route in reads.read_routes() if route.repeatable and route.may is not at_servers] == []
 
 
+async def test_each_request_is_checked_if_the_agent_checks_the_permission(tmp_path, monkeypatch):
+    runs = []
+    run = driver._run
+    monkeypatch.setattr(driver, "_run", lambda reads, **how: runs.append(reads.request.target) or run(reads, **how))
+    async with running_site(tmp_path / "site", 70) as site:
+        for path in ("links", "discovery-chain/web"):
+            for _ in range(5):
+                assert (await respond(site, path))[0] == 200
+            assert runs.count(site.target(path)) == 5
+
+
 async def test_a_repeated_response_is_current_and_needs_no_handler(tmp_path, monkeypatch):
     runs = []
     run = driver._run

@@ -20,7 +20,7 @@ from msgspec import Struct
 from rostra.agent.cluster.caching.entry import Entry
 from rostra.agent.cluster.caching.live import Live, Moment
 from rostra.agent.context import Agent
-from rostra.agent.http.admission.permissions import at_servers
+from rostra.agent.http.admission.permissions import anybody, at_servers
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.fast_path.fast_reads import BODY_BYTES_MAX, AllEntries, FastRead
 from rostra.agent.http.large_json import encode_json
@@ -90,7 +90,8 @@ async def run_handler(request: Request, route: Route, agent: Agent, source: Sour
         outcome.headers = (run.headers or _headers(run)) | outcome.headers
     if isinstance(outcome, HttpError):
         raise outcome
-    if len(outcome.body) <= BODY_BYTES_MAX:
+    # The agent's own check may have used outdated permissions, which no result's validity reflects.
+    if len(outcome.body) <= BODY_BYTES_MAX and route.may in (at_servers, anybody):
         if outcome is reads.plain_response and len(reads.dependencies) == 1:
             outcome.fast_path = _fast_read(reads)
         elif route.repeatable and reads.dependencies:
@@ -290,8 +291,6 @@ def _fast_read_of_all(reads: Reads) -> FastRead | None:
     options = reads.options
     if reads.has_untracked_input or reads.request.may_block or options.cached or options.stale_s_max:
         return None
-    if reads.route.may is not at_servers:
-        return None  # the agent's check may have used outdated permissions, which no result's validity reflects
     entries = []
     for one in reads.dependencies:
         if type(one.source) is not Source or one.role == "optional" or one.result is None or one.result.age_s:
