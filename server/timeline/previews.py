@@ -5,7 +5,6 @@ These functions pause like a command (`state/engine/pacing.py`), but other comma
 
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from os.path import commonprefix
 
 from msgspec.structs import replace
 
@@ -26,6 +25,7 @@ from rostra.server.state.history.versions import CONFIG, EXISTING, KV, POLICY, V
 from rostra.server.state.mesh.config_entry import whole_entry_row
 from rostra.wire.errors import BadRequest
 from rostra.wire.methods.history import Change, PurgeReport, Skipped, UndoReport, Version
+from rostra.wire.values.text import common_prefix
 
 #: The limits of a report: the items of each list, the characters of a name, and the bytes of all values.
 LISTED_MAX = 500
@@ -87,7 +87,7 @@ def key_prefix(plan: UndoPlan) -> str | None:
     """Return the common prefix of a write's keys, including those without history, or None if it changed no key."""
     rows = [step.wanted for step in paced(plan.objects) if step.kind == KV]
     prefixes = [row.name[: row.write_prefix_chars] if row.write_objects else row.name for row in paced(rows)]
-    return commonprefix([min(prefixes), max(prefixes)]) if rows else None  # noqa: RUF071 (keys are not paths)
+    return common_prefix(min(prefixes), max(prefixes)) if rows else None
 
 
 def describe_undo(tables: Tables, plan: UndoPlan, can: Authorizer) -> UndoReport:

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable
 from functools import partial
-from os.path import commonprefix
 from typing import Any
 
 from rostra.acl.authorizer import Authorizer
@@ -16,6 +15,7 @@ from rostra.server.state.history.timeline import Entry
 from rostra.server.state.history.versions import CONFIG, INTENTION, KV, POLICY, VersionRow, label, may_read
 from rostra.server.state.tables import Tables
 from rostra.wire.methods.timeline import TimelineQuery
+from rostra.wire.values.text import common_prefix
 
 _ENTRY_KINDS = {CONFIG: "config", INTENTION: "intention", POLICY: "policy", KV: "key"}
 _ACTIONS = {"created": "added", "deleted": "removed"}
@@ -98,7 +98,7 @@ def _fields(kind: str, row: VersionRow) -> dict[str, object]:
 def _with_key(entry: Entry, key: str, action: str) -> Entry:
     """Add a key to the entry of the other keys that the same write changed."""
     return entry._replace(
-        name=commonprefix([entry.name, key]),  # noqa: RUF071 (a prefix of keys may end anywhere)
+        name=common_prefix(entry.name, key),
         action=action if action == entry.action else "changed",
         objects=entry.objects + 1,
         changes=(),

@@ -1,4 +1,4 @@
-"""Shorten lists and untrusted text for messages."""
+"""Shorten lists, names and untrusted text."""
 
 from collections.abc import Sequence
 
@@ -13,6 +13,14 @@ def first_lines(lines: Sequence[str], most: int) -> list[str]:
     """Return the first `most` lines, and one that counts the others."""
     omitted = len(lines) - most
     return [*lines[:most], f"and {omitted} more"] if omitted > 0 else list(lines)
+
+
+def common_prefix(first: str, second: str) -> str:
+    """Return the longest prefix of both. That of many sorted names is that of the first and the last."""
+    for place, (one, other) in enumerate(zip(first, second, strict=False)):
+        if one != other:
+            return first[:place]
+    return min(first, second)
 
 
 def printable(text: str, chars_max: int = 400) -> str:

@@ -8,7 +8,6 @@ import time
 from base64 import b64encode
 from collections.abc import AsyncIterator, Sequence
 from functools import wraps
-from os.path import commonprefix
 
 from msgspec.structs import astuple, replace
 
@@ -51,6 +50,7 @@ from rostra.wire.methods.history import (
 )
 from rostra.wire.reasons import Reason
 from rostra.wire.values.durations import format_time
+from rostra.wire.values.text import common_prefix
 
 NUMBER = re.compile("[0-9]{1,18}")
 #: How far a time may be ahead of this agent's clock. The leader's clock dates the versions.
@@ -326,7 +326,7 @@ async def listed(request: Request, selection: Selection) -> list[Json]:
     indexes = await sorted_in_slices(writes)
     async for index in each_in_slices(reversed(indexes[-LISTED_MAX:])):
         first, last, at_ms, action, count = writes[index]
-        shared = commonprefix([first, last])  # noqa: RUF071 (keys are not paths)
+        shared = common_prefix(first, last)
         items.append(listed_version(shared, index, at_ms, action) | {"Keys": count})
     return items
 

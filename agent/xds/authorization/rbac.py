@@ -14,7 +14,6 @@ linked sites, each principal also names its trust domain, and any other trust do
 import re
 from collections.abc import Iterable, Iterator
 from itertools import groupby
-from os.path import commonprefix
 from urllib.parse import quote
 
 from rostra.acl.ambiguous_paths import ANY_PATH, CUT, DOT, ODD, ODD_OR_ENCODED, SLASH
@@ -44,6 +43,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.kinds.parts import can_be_service
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.values.pattern import literal_prefix
+from rostra.wire.values.text import common_prefix
 
 ENFORCING_FILTER = "rostra.enforce"
 #: The filter that denies requests from other sites unless the routes tell sites apart.
@@ -367,7 +367,7 @@ def _none_of(words: list[str]) -> str:
 
     The alternatives are spelled out character by character, because RE2 has no negative lookahead.
     """
-    if shared := commonprefix(words):  # noqa: RUF071 - without recursion, which a long name would exhaust
+    if shared := words and common_prefix(words[0], words[-1]):  # without recursion, which a long name would exhaust
         opened = "".join(f"(?:{re.escape(char)}" for char in shared)
         closed = "".join(f"|[^/{re.escape(char)}][^/]*)?" for char in reversed(shared))
         return opened + _none_of([word[len(shared) :] for word in words]) + closed
