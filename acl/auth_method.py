@@ -263,7 +263,7 @@ def bound_name(text: str, values: Mapping[str, str]) -> str:
 def is_name(bind_type: str, name: str) -> bool:
     """Return True if the name is valid for this bind type."""
     if bind_type in ("service", "node"):
-        return templates.NAME.fullmatch(name) is not None
+        return not templates.problem(bind_type, name)
     if bind_type == "templated-policy":
         return name in templates.TEMPLATES
     return _NAME.fullmatch(name) is not None

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from rostra.acl.authorizer import Authorizer
 from rostra.acl.identity import BadIdentity, ServiceIdentity
 from rostra.acl.intention import ANY, Intention
-from rostra.acl.intention_marks import split_source
+from rostra.acl.intention_marks import split_source, without_namespace
 from rostra.wire.errors import BadRequest
 
 DENIES_MAX = 64
@@ -72,7 +72,7 @@ def _name(label: str, name: object) -> str:
         raise BadRequest(f"the {label} must be printable text of 1 to {NAME_BYTES_MAX} bytes")
     if split_source(name)[0]:
         raise BadRequest(f"the {label} must not name a site: a host deny applies to callers from all sites")
-    name = name.removeprefix("default/")
+    name = without_namespace(name)
     try:
         if name == ANY or (ANY not in name and name == name.strip() and ServiceIdentity("any", "dc", name).uri):
             return name

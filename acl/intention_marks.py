@@ -1,4 +1,4 @@
-"""How an intention shows that its source is at another site, or that it is the effect of a local deny."""
+"""How an intention spells its services, and how it shows that it is the effect of a local deny."""
 
 from collections.abc import Mapping
 
@@ -17,6 +17,11 @@ def split_source(name: str) -> tuple[str, str]:
     """Return the site and the service of a name that `qualified` made. No service in the mesh has a slash."""
     site, slash, service = name.removeprefix(PEER_PREFIX).partition("/")
     return (site, service) if name.startswith(PEER_PREFIX) and site and slash else ("", name)
+
+
+def without_namespace(name: str) -> str:
+    """Return the service in `default/SERVICE`, or `*` for `*/*`, which Consul accepts. Return others unchanged."""
+    return "*" if name == "*/*" else name.removeprefix("default/")
 
 
 def is_local_deny(action: str, meta: Mapping[str, str] | None) -> bool:

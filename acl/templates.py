@@ -5,10 +5,12 @@ of Consul's tokens and roles. The `builtin/` templates are Consul's templated po
 (https://developer.hashicorp.com/consul/docs/secure/acl/policy), some of which take no name.
 """
 
+import json
 import re
 from collections.abc import Mapping
 
 from rostra.acl.rules import Grant, read_rules
+from rostra.wire.values.shell import shell_words
 
 _READS_ALL = {"service_prefix": {"": {"policy": "read"}}, "node_prefix": {"": {"policy": "read"}}}
 _DNS = _READS_ALL | {"query_prefix": {"": {"policy": "read"}}}
@@ -17,7 +19,10 @@ _NOMAD = {
     "node_prefix": {"": {"policy": "read"}},
     "service_prefix": {"": {"policy": "write"}},
 }
+#: Consul's rule for the name in an identity or a templated policy.
 NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?")
+#: From feature level 12, the templates for a node take every name that a node can have, such as a full host name.
+_NODE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,256}")
 #: Consul's template takes no name. With one, it has the rules for that node, which stored tokens may rely on.
 NOMAD_CLIENT = "builtin/nomad-client"
 #: The templates that need no name.
@@ -29,6 +34,7 @@ NAMELESS: dict[str, Mapping[str, object]] = {
 WITH_NAME = ("builtin/service", "builtin/node", "builtin/api-gateway", NOMAD_CLIENT)
 #: The template that defines each type of identity.
 IDENTITIES = {"service": "builtin/service", "node": "builtin/node"}
+_FOR_NODES = ("node", "builtin/node", NOMAD_CLIENT)
 TEMPLATES = tuple(dict.fromkeys((*WITH_NAME, *NAMELESS)))
 DESCRIPTIONS = {
     "builtin/service": "Register a service and its sidecar, and discover all services.",
@@ -72,7 +78,28 @@ def problem(template: str, name: str) -> str:
         return f"{template} takes no name" if name else ""
     if template not in WITH_NAME and template not in IDENTITIES:
         return f'no such ACL templated policy with Name "{template[:64]}"; there are {", ".join(TEMPLATES)}'
-    if NAME.fullmatch(name):
+    is_for_node = template in _FOR_NODES
+    if (_NODE_NAME if is_for_node else NAME).fullmatch(name):
         return ""
     what = f"{template.capitalize()} identity" if template in IDENTITIES else f"{template} for"
-    return f"{what} \"{name[:64]}\" has an invalid name. Only alphanumeric characters, '-' and '_' are allowed"
+    others = "'-', '_' and '.'" if is_for_node else "'-' and '_'"
+    return f'{what} "{name[:64]}" has an invalid name. Only alphanumeric characters, {others} are allowed'
+
+
+def needs_level_12(template: str, name: str) -> bool:
+    """Return whether servers below feature level 12 refuse this valid identity."""
+    return template in _FOR_NODES and bool(name) and not NAME.fullmatch(name)
+
+
+def service_token_commands(service: str) -> str:
+    """Return the shell commands that create a token with which this service can be registered."""
+    if NAME.fullmatch(service):
+        return f"rostra acl token create -service-identity={service}"
+    policy = "service-" + re.sub(r"[^A-Za-z0-9_-]", "-", service)[:100]
+    names = (json.dumps(name, ensure_ascii=False) for name in (service, f"{service}-sidecar-proxy"))
+    rules = [f'service {name} {{ policy = "write" }}' for name in names]
+    rules += [f'{resource} "" {{ policy = "read" }}' for resource in _READS_ALL]
+    return (
+        f"rostra acl policy create -name={policy} -rules={shell_words(' '.join(rules))}"
+        f" && rostra acl token create -policy-name={policy}"
+    )

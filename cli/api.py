@@ -501,7 +501,6 @@ def _tls_connection(host: str, port: int, tls: Mapping[str, str], timeout_s: flo
     except InputError as e:
         raise Failed(f"cannot use the certificates given: {e}") from e
     if tls["verify"].lower() in ("0", "f", "false"):
-        context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
 
     class TlsConnection(_TcpConnection):

@@ -83,6 +83,23 @@ def certificate_names(ingress: Json, datacenter: str) -> list[str]:
     return sorted(hosts - {"*"} | {"*.ingress.consul", f"*.ingress.{datacenter}.consul"})
 
 
+def enables_tls(ingress: Json, listener: Json) -> bool:
+    """Return whether `TLS.Enabled` applies to a listener of an ingress gateway. `Enabled = false` is stored as {}."""
+    return "Enabled" in ingress.get("TLS", {}) | listener.get("TLS", {}) and listener.get("TLS") != {}
+
+
+def hosts_with_leaf(ingress: Json) -> list[str]:
+    """Return the `Hosts` that an ingress gateway serves with its leaf certificate."""
+    hosts = {
+        Host.of(host).domain
+        for listener, service in behind(ingress, ())
+        if enables_tls(ingress, listener)
+        and not any("CertResource" in one.get("TLS", {}).get("SDS", {}) for one in (ingress, listener, service))
+        for host in service.get("Hosts", ())
+    }
+    return sorted(hosts - {"*"})
+
+
 def tls_of(gateway: Json, listeners: Iterable[Json], service: Json) -> Json:
     """Return the TLS settings of the api-gateway port that `listeners` share.
 

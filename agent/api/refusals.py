@@ -5,6 +5,7 @@ from contextlib import suppress
 from functools import partial
 
 from rostra.acl.authorizer import EVERYTHING
+from rostra.acl.templates import service_token_commands
 from rostra.agent.api import no_dc_route
 from rostra.agent.api.agent.conditions import may_diagnose
 from rostra.agent.context import Agent
@@ -113,7 +114,7 @@ def _token_remedy(agent: Agent, service_id: str) -> str:
     if row.kind:  # a service identity is not enough for every proxy or gateway
         return f"grant its token the missing permission, or register {row.id} again with a token that has it"
     if service.from_file:
-        create = f"rostra acl token create -service-identity {shell_words(row.name)}"
+        create = service_token_commands(row.name)
         return f"`{create}`, set it as `token` in the service definition, then `rostra reload`"
     return f"register {row.id} again with a working token, such as with `rostra services register -create-token FILE`"
 

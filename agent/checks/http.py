@@ -1,4 +1,4 @@
-"""The HTTP check: one request on a new connection. 2xx is passing, 429 is warning, and anything else is critical.
+"""The HTTP check: one request on a new connection. An expected status passes, 429 warns, and others are critical.
 
 This is a minimal HTTP/1.1 client without pooling or cookies. The result depends only on the status code, so a body that
 is unfinished at the timeout does not fail the check. Unless disabled, up to ten redirects are followed as in Go's
@@ -17,12 +17,12 @@ from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.agent.checks.url import Url, joined, masked, parse
 from rostra.runtime.clients.client_tls import describe
-from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.network import names
 from rostra.runtime.network.targets import ANYWHERE, Targets
 from rostra.wire.http.response import Malformed, Response
 from rostra.wire.transport.scheduler import get_scheduler
 
+_REDIRECTS = (301, 302, 303, 307, 308)
 _REDIRECTS_MAX = 10
 _TOKEN = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 #: Headers that are dropped on a redirect to another host.
@@ -71,7 +71,7 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
         return Result(CRITICAL, _failed(method, url, str(error)))
     body = response.tail.decode(errors="replace")
     output = f"HTTP {asked} {masked(spec.http)}: {response.status_text} Output: {body}"
-    if 200 <= response.status <= 299:
+    if response.status in (spec.expected_statuses or range(200, 300)):
         return Result(PASSING, output)
     return Result(WARNING if response.status == 429 else CRITICAL, output)
 
@@ -81,7 +81,7 @@ def _failed(method: str, url: str, reason: str) -> str:
 
 
 def _redirects_to(spec: CheckSpec, response: Response) -> str:
-    if spec.disable_redirects or response.status not in (301, 302, 303, 307, 308):
+    if spec.disable_redirects or response.status in spec.expected_statuses or response.status not in _REDIRECTS:
         return ""
     location = response.fields.get("location", "")
     if not location and response.status < 304:
@@ -94,7 +94,7 @@ async def _exchange(
 ) -> Response:
     """Send one request. Return the response, with as much of its body as arrived before the timeout."""
     secure = parts.scheme == "https"
-    context = await in_essential_thread(check_context, spec.tls_skip_verify) if secure else None
+    context = await check_context(spec) if secure else None
     request = _request(spec, method, parts, first, location)
     unpacks = b"\r\nAccept-Encoding: gzip\r\n" in request
     exchange = Exchange(request, Response(spec.output_bytes_max, has_body=method != "HEAD", unpacks=unpacks))

@@ -109,7 +109,7 @@ async def _ask(
         host, name = tcp.split_address(address)
         port = tcp.port_number(name) or 0
         async with asyncio.timeout(spec.timeout_s):
-            context = await in_essential_thread(check_context, spec.tls_skip_verify, "h2") if use_tls else None
+            context = await check_context(spec, "h2") if use_tls else None
             reader, writer = await asyncio.open_connection(
                 sock=await tcp.dial(host, port, targets),
                 ssl=context,

@@ -53,3 +53,7 @@ class CheckSpec:
     enable_flap_damping: bool = False  # the definition explicitly sets `disable_flap_damping` to false
     deregister_after_s: float = 0.0  # 0: never
     output_bytes_max: int = OUTPUT_BYTES_MAX
+    expected_statuses: tuple[int, ...] = ()  # none: 2xx
+    tls_ca_file: str = ""
+    tls_cert_file: str = ""
+    tls_key_file: str = ""

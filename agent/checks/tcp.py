@@ -17,7 +17,6 @@ from rostra.agent.checks.check import CRITICAL, PASSING, Result
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.runtime.clients import client_tls
-from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.network import event_loop, names
 from rostra.runtime.network.targets import ANYWHERE, Targets
@@ -91,7 +90,7 @@ async def _wait_for_close(sock: socket.socket) -> None:
 
 
 async def _handshake(spec: CheckSpec, host: str, port: int, targets: Targets) -> None:
-    context = await in_essential_thread(check_context, spec.tls_skip_verify)
+    context = await check_context(spec)
     try:
         transport, _ = await asyncio.get_running_loop().create_connection(
             asyncio.Protocol,

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.checks.tls import file_problem
 from rostra.agent.definitions.definition import Scripts, parse_check, parse_service
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.proxy_support import unapplied_in_registration
@@ -19,6 +20,7 @@ from rostra.mesh import proxy_config
 from rostra.mesh.gateways import MESH
 from rostra.mesh.unapplied import refusals
 from rostra.wire.errors import NotFound, RostraError
+from rostra.wire.values.dns_names import service_name_warnings
 
 if TYPE_CHECKING:
     from rostra.agent.settings.table import Definition
@@ -49,6 +51,8 @@ def problems(
         wanted = parse_service(definition.value, node=node)
         if wanted.row.kind == MESH and wanted.row.port <= 0:
             warn(f"{definition.where}: the mesh gateway {wanted.row.id} has no port, so the agent does not run it")
+        for text in service_name_warnings(wanted.row.name):
+            warn(f"{definition.where}: {text}")
         for part in (wanted, wanted.sidecar):
             if part is not None:
                 known.add(part.row.id)
@@ -81,6 +85,8 @@ def problems(
     def allow(specs: Iterable[CheckSpec], where: str) -> None:
         for spec in specs:
             scripts.allow(spec, from_file=True)
+            if problem := file_problem(spec):
+                warn(f"{where}: check {spec.id} is critical until it can use its file: {problem}")
             renamed(spec, lambda text: warn(f"{where}: {text}"))
 
     judges: tuple[tuple[str, Iterable[Definition], Callable[[Definition], None]], ...]

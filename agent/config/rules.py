@@ -73,14 +73,13 @@ def _settle_bootstrap(found: LoadState, given: Sequence[str]) -> None:
 def _settle_names(found: LoadState) -> None:
     v = found.values
     from rostra.wire.bounds import DATACENTER_CHARS_MAX, NODE_NAME_RULE, is_node_name
+    from rostra.wire.values.dns_names import node_name_warnings
 
     v["node_name"] = str(v["node_name"]).strip() or default_node_name(found)
     if not is_node_name(v["node_name"]):
         found.reject_setting("node_name", f'"{v["node_name"]}" is not a valid node name: {NODE_NAME_RULE}')
-    elif not re.fullmatch(r"[A-Za-z0-9-]+", v["node_name"]):
-        found.warnings.append(
-            f'node name "{v["node_name"]}" will not be found by DNS: it has other characters than a-z, 0-9 and -'
-        )
+    else:
+        found.warnings += node_name_warnings(v["node_name"])
     v["node_id"] = str(v["node_id"]).lower()
     if v["node_id"] and not _UUID.fullmatch(v["node_id"]):
         found.reject_setting("node_id", f'"{v["node_id"]}" is not a UUID')

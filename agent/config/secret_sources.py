@@ -66,7 +66,9 @@ def _from_file(found: LoadState, path: str, where: str, key: str, is_pem: bool) 
     if mode & stat.S_IWOTH:
         raise ValueError(f"every user of this host can change {path}: chmod o-w")
     os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))  # raises PermissionError, which `resolve` explains
-    secret = inputs.read_pem(path) if is_pem else inputs.read_secret(path)
+    from rostra.runtime.parsing.pem import read_pem
+
+    secret = read_pem(path) if is_pem else inputs.read_secret(path)
     if not secret.strip():  # it must not turn into "no secret" while a tool rewrites the file
         raise ValueError(f"{path} is empty")
     if mode & stat.S_IROTH:

@@ -93,7 +93,7 @@ def _settle_check_tls(found: LoadState) -> None:
     v = found.values
     if not v["check_tls"]:
         return
-    from rostra.runtime.parsing import inputs
+    from rostra.runtime.parsing.pem import read_pem
     from rostra.runtime.tls.contexts import HttpsFiles
 
     files = HttpsFiles(v["check_cert_file"], v["check_key_file"], v["check_ca_file"], True, v["check_ca_path"])
@@ -104,7 +104,7 @@ def _settle_check_tls(found: LoadState) -> None:
             raise ValueError("give both cert_file and key_file")
         if files.cert:
             files.context(None)
-            v["check_certificate"] = Secret(f"{inputs.read_pem(files.cert)}\n{inputs.read_pem(files.key)}")
+            v["check_certificate"] = Secret(f"{read_pem(files.cert)}\n{read_pem(files.key)}")
         v["check_anchors"] = files.anchors()
     except (ValueError, OSError) as e:
         if found.had_check_tls:

@@ -54,9 +54,15 @@ class Scripts:
     local: bool = False  # enable_local_script_checks: from configuration files
 
     def allow(self, spec: CheckSpec, from_file: bool) -> None:
-        """Raise ScriptsDisabled if the check runs a program, and script checks are disabled for its origin (file or
-        HTTP).
+        """Refuse a check that needs more than its origin, a file or HTTP, may use.
+
+        Raises ScriptsDisabled if it may not run a program, and BadRequest if it may not name a file.
         """
+        if not from_file and (spec.tls_ca_file or spec.tls_cert_file):
+            raise BadRequest(
+                "Invalid check: only the agent's configuration files may set tls_ca_file, tls_cert_file and"
+                " tls_key_file: put the definition into its configuration directory, and run `rostra reload`"
+            )
         if not kinds.of(spec).runs_programs or (self.local if from_file else self.remote):
             return
         if from_file and self.remote:
@@ -292,6 +298,10 @@ def _check(given: Json, *, bad_status: str) -> CheckSpec:
         raise BadRequest("Invalid check: Timeout must not be negative")
     if output_bytes_max < 1:
         raise BadRequest("Invalid check: OutputMaxSize must be positive")
+    if given["expected_statuses"] and kind.name != "http":
+        raise BadRequest("Invalid check: ExpectedStatuses applies only to an HTTP check")
+    if given["tls_ca_file"] or given["tls_cert_file"] or given["tls_key_file"]:
+        _check_tls_files(given, kind.name)
     _check_id("check ID", given["id"])
     settled: Json = {
         "type": kind.name,
@@ -305,6 +315,18 @@ def _check(given: Json, *, bad_status: str) -> CheckSpec:
     }
     same: Json = {name: given[name] for name in _SAME} | {own: seconds[name] for name, own in _SECONDS.items()}
     return CheckSpec(**same | settled)
+
+
+def _check_tls_files(given: Json, kind: str) -> None:
+    if kind != "http" and not given.get(f"{kind}_use_tls"):
+        raise BadRequest("Invalid check: it names TLS files, but does not use TLS: set tcp_use_tls or grpc_use_tls")
+    if bool(given["tls_cert_file"]) != bool(given["tls_key_file"]):
+        raise BadRequest("Invalid check: give both tls_cert_file and tls_key_file")
+    if given["tls_ca_file"] and given["tls_skip_verify"]:
+        raise BadRequest("Invalid check: with tls_skip_verify, tls_ca_file would verify nothing: remove one of them")
+    for name in ("tls_ca_file", "tls_cert_file", "tls_key_file"):
+        if given[name] and (not given[name].startswith("/") or "\0" in given[name]):
+            raise BadRequest(f"Invalid check: {name} must be an absolute path")
 
 
 def _check_weights(passing: int, warning: int) -> None:

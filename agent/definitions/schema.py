@@ -43,6 +43,7 @@ _ACRONYMS = {
     word: word.upper()
     for word in (
         "ai",
+        "ca",
         "grpc",
         "h2ping",
         "http",
@@ -103,6 +104,13 @@ CHECK = Table(
     ),
     fields(types.HEADER, header="headers of the HTTP request: a list of values for each name"),
     fields(types.SWITCH, tls_skip_verify="do not verify the server's certificate"),
+    fields(
+        types.TEXT,
+        tls_ca_file="CAs that verify the server, in place of the host's; only in a configuration file",
+        tls_cert_file="client certificate to present; only in a configuration file",
+        tls_key_file="its private key; only in a configuration file",
+    ),
+    fields(types.HTTP_STATUSES, expected_statuses="HTTP statuses that pass in place of 2xx, such as `[200, 401]`"),
     fields(types.SWITCH, disable_redirects="do not follow redirects: a 3xx response is critical"),
     fields(types.TEXT, tcp="`host:port` that must accept a connection"),
     fields(types.SWITCH, tcp_use_tls="the TCP check must also complete a TLS handshake"),

@@ -152,6 +152,12 @@ def _file_namespace(value: object) -> str:
     return str(value)
 
 
+def _http_statuses(value: object) -> tuple[int, ...]:
+    if not isinstance(value, list | tuple) or not all(type(one) is int and 200 <= one <= 599 for one in value):
+        raise TypeError
+    return tuple(sorted(set(value)))
+
+
 def _unsupported(name: str, advice: str) -> Scalar:
     """Make the type of a Consul feature that Rostra lacks. It accepts only empty values and the default partition."""
 
@@ -181,6 +187,8 @@ _ONE_OR_MORE = Kind("a string or a list of strings", lambda value: _keep_list(_l
 ONE_OR_MORE = Scalar(_ONE_OR_MORE.expects, _ONE_OR_MORE.read, (), _ONE_OR_MORE)
 TEXT_MAP = Scalar("a map of strings", lambda value: values.TEXT_MAP.read(single_block(value)), {}, values.TEXT_MAP)
 HEADER = Scalar("a map of lists of strings", _header, {}, Kind("a map of lists of strings", _file_header, str))
+_STATUSES = Kind("a list of HTTP statuses from 200 to 599", lambda value: list(_http_statuses(value)), str)
+HTTP_STATUSES = Scalar(_STATUSES.expects, _http_statuses, (), _STATUSES)
 MAP = Scalar("a map", _free_map, {}, values.MAP)
 #: Passed on unchecked.
 UNREAD = Scalar("", lambda value: value)

@@ -24,6 +24,7 @@ from rostra.agent.cluster.access.authorizers import Known
 from rostra.agent.definitions.proxy_kinds import BUILTIN, PROXIES, SIDECAR
 from rostra.agent.envoy.admin import ADMIN_SOCKET, ADS_SOCKET, any_listens
 from rostra.agent.envoy.credentials.file_watches import FileWatches
+from rostra.agent.envoy.failed_handshakes import FailedHandshakes
 from rostra.agent.envoy.handover import Handover
 from rostra.agent.envoy.previous_versions import PreviousVersions
 from rostra.agent.envoy.reached_limits import ReachedLimits
@@ -154,6 +155,7 @@ class Envoys:
     #: The IDs of the built-in proxies that do not respond to the agent.
     unresponsive: set[str] = field(default_factory=set)
     probe_errors: dict[str, str] = field(default_factory=dict)
+    failed_handshakes: FailedHandshakes = field(default_factory=FailedHandshakes)
     reached_limits: ReachedLimits = field(default_factory=ReachedLimits)
     #: Milliseconds that an Envoy takes to acknowledge or reject an update.
     updates: Histogram = field(default_factory=Histogram)

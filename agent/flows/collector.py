@@ -235,6 +235,9 @@ class FlowCollector:
             observer(connections)
         while self._lines.unrouted:
             self._envoys.reached_limits.add(*self._lines.unrouted.pop())
+        while self._lines.failed_handshakes:
+            names, failure = self._lines.failed_handshakes.popitem()
+            self._envoys.failed_handshakes.add(*names, failure)
         for flow in islice(limited, _LIMITED_MAX):
             upstream = flow.destination if flow.reporter == SOURCE else ""
             self._envoys.reached_limits.add(flow.own, BY_RULE[flow.rule], upstream)

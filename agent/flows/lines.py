@@ -92,6 +92,8 @@ class Lines:
         self.unreadable = 0
         #: The services whose proxy has refused a request at a limit before routing it. Such a request has no flow.
         self.unrouted = set[tuple[str, proxy_limits.Limit]]()
+        #: Why a terminating gateway's latest handshake with an external server has failed, by gateway and service.
+        self.failed_handshakes: dict[tuple[str, str], str] = {}
         self._origins = {domain: origin for one in services.values() for domain, origin in one.origins.items()}
         self._of_line = lru_cache(_KEPT_MAX)(weakly(self._flow))
         self._of_head = lru_cache(_KEPT_MAX)(weakly(self._head))
@@ -106,6 +108,10 @@ class Lines:
                 if "line" not in record:
                     yield from self._handshake(record)
                     continue
+                if "upstream_tls" in record:
+                    gateway, service, failure = str(record["upstream_tls"]).split("/", 2)
+                    if failure.startswith("TLS"):
+                        self.failed_handshakes[unquote(gateway), unquote(service)] = failure
                 when, took, tries, sent, received, rest = (
                     str(record["line"]).encode("latin-1", "replace").split(b"\t", 5)
                 )

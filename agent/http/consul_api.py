@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import orjson
 
 from rostra.acl.authorizer import DENIED, Authorizer
-from rostra.acl.intention_marks import split_source
+from rostra.acl.intention_marks import split_source, without_namespace
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, UnknownSecret
 from rostra.agent.http.routing import Request, Response, Route, dump_json
@@ -101,7 +101,7 @@ def _reads_service(can: Authorizer, request: Request) -> bool:
 
 
 def _reads_named_intentions(can: Authorizer, request: Request) -> bool:
-    return all(can.intention_read(split_source(name.removeprefix("default/"))[1]) for name in request.query.all("name"))
+    return all(can.intention_read(split_source(without_namespace(name))[1]) for name in request.query.all("name"))
 
 
 _NO_SERVICE = 'Unknown service ID "{id}". Ensure that the service ID is passed, not the service name.'

@@ -18,7 +18,7 @@ from rostra.agent.settings.table import Config
 from rostra.agent.telemetry.gauges import ASK_SERVERS_S
 from rostra.mesh.fields import Json
 from rostra.runtime.clocks.timestamps import show_time
-from rostra.runtime.parsing.inputs import read_pem
+from rostra.runtime.parsing.pem import read_pem
 from rostra.server.state.engine.rows import RootRow, read_row
 from rostra.server.state.mesh.ca import Roots
 from rostra.wire.errors import RostraError

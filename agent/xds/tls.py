@@ -14,12 +14,19 @@ from rostra.agent.xds.shapes import BY_ADS, SECRETS, Compiled, Own, extension, s
 from rostra.connect_proxy.snapshot import Leaf
 from rostra.mesh.fields import Json
 from rostra.wire.values.address import is_address
-from rostra.wire.values.ciphers import CIPHERS
+from rostra.wire.values.ciphers import CIPHERS, TO_OUTSIDE
 
 #: The field of a validation context that has the accepted identities. Without it, all are accepted.
 ACCEPTED = "match_typed_subject_alt_names"
 INSPECTOR = [extension("filters.listener.tls_inspector.v3.TlsInspector")]
 _SNI_BYTES_MAX = 255
+#: What Go's client offers, as far as BoringSSL has it. With TLS 1.2, the groups also limit the server's ECDSA key.
+_GROUPS = ("X25519", "P-256", "P-384", "P-521", "X25519MLKEM768")
+_SIGNATURES = (
+    *("ecdsa_secp256r1_sha256", "ecdsa_secp384r1_sha384", "ecdsa_secp521r1_sha512", "ed25519"),
+    *(f"rsa_{padding}_sha{bits}" for padding in ("pss_rsae", "pkcs1") for bits in (256, 384, 512)),
+    "rsa_pkcs1_sha1",  # unlike Go, Envoy offers it by default
+)
 
 
 def leaf_name(own: Own, service: str) -> str:
@@ -96,8 +103,10 @@ def to_outside(trusted: Json, name: str, shown: Iterable[Json] = ()) -> Json:
 
     Unless `name` is empty, the server's certificate must have `name` as a SAN.
     """
+    name = name.removesuffix(".")
     names = name_matchers("IP_ADDRESS" if is_address(name) else "DNS", [{"exact": name}] * bool(name))
-    context = some(tls_params=_parameters({}), tls_certificate_sds_secret_configs=[*shown])
+    offers = _parameters({"CipherSuites": TO_OUTSIDE, "ECDHCurves": _GROUPS}) | {"signature_algorithms": [*_SIGNATURES]}
+    context = some(tls_params=offers, tls_certificate_sds_secret_configs=[*shown])
     if "sds_config" not in trusted:
         context["validation_context"] = {"trusted_ca": trusted} | names
         return _upstream("" if is_address(name) else name, common_tls_context=context)

@@ -7,7 +7,7 @@ same to each of them.
 from collections.abc import Mapping
 from contextlib import ExitStack
 
-from rostra.runtime.parsing.inputs import InputError, clean_secret, pem_path, read_secret
+from rostra.runtime.parsing.inputs import InputError, clean_secret, read_secret
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -92,18 +92,27 @@ def tls_context(ca_file: str, ca_path: str, cert: str, key: str, *, password: st
     import ssl
 
     from rostra.runtime.clients.client_tls import client_context
+    from rostra.runtime.clients.key_pairs import load_key_pair
+    from rostra.runtime.parsing.pem import pem_path
 
     with ExitStack() as files:
         try:
             ca = files.enter_context(pem_path(ca_file)) if ca_file else ""
-            context = client_context(ca_file=ca, ca_path=ca_path)
+            context = client_context(ca_file=ca, ca_pem=_directory_beside(ca_file, ca_path))
         except ssl.SSLError:
-            raise InputError(ca_file, "it has no certificates as PEM") from None
-        if cert:
-            try:
-                cert_copy, key_copy = (files.enter_context(pem_path(one)) for one in (cert, key or cert))
-                context.load_cert_chain(cert_copy, key_copy, password)
-            except OSError:
-                names = " and ".join(filter(None, (cert, key)))
-                raise InputError(names, "expected a certificate and its private key as PEM") from None
+            raise InputError(ca_file or ca_path, "it has no certificates as PEM, DER or PKCS #7") from None
+    if cert:
+        load_key_pair(context, cert, key or cert, password)
     return context
+
+
+def _directory_beside(ca_file: str, ca_path: str) -> str:
+    """Return the CAs of `ca_path`. Beside a CA file, the directory need not have any."""
+    from rostra.runtime.parsing.pem import read_ca_directory
+
+    try:
+        return read_ca_directory(ca_path) if ca_path else ""
+    except InputError:
+        if ca_file:
+            return ""
+        raise

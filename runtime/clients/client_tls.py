@@ -1,8 +1,8 @@
 """TLS contexts for connections to health check targets, external providers, telemetry collectors and the HTTPS API.
 
-Certificates are verified by the rules of Go's client, which Consul uses, and not by Python's defaults. Pass a context
-from here to every library that would otherwise create its own. Connections between nodes (`runtime/tls/contexts.py`)
-and between proxies (`connect_proxy/tls.py`) have their own contexts.
+A context accepts the servers that Go's client accepts, which Consul uses; docs/reference/tls-clients.md lists the
+exceptions. Pass a context from here to every library that would otherwise create its own. Connections between nodes
+(`runtime/tls/contexts.py`) and between proxies (`connect_proxy/tls.py`) have their own contexts.
 
 A client that is given no CA trusts the host's: a bundle and the hashed files of some directories. `SSL_CERT_FILE`
 replaces the bundle, and `SSL_CERT_DIR` the directories. OpenSSL's defaults do not find the host's CAs if Python has its
@@ -14,7 +14,10 @@ import re
 import ssl
 from contextlib import suppress
 
+from rostra.runtime.clients.host_names import ClientContext
 from rostra.runtime.parsing.inputs import in_memory
+from rostra.runtime.parsing.pem import CERTIFICATE
+from rostra.wire.values.ciphers import TO_OUTSIDE
 
 #: The CA bundles of Debian, RHEL and SUSE. The last is for other distributions, whose own Python knows the path.
 HOST_BUNDLES = (
@@ -24,28 +27,33 @@ HOST_BUNDLES = (
     ssl.get_default_verify_paths().openssl_cafile,
 )
 HOST_DIRECTORIES = ("/etc/ssl/certs", "/etc/pki/tls/certs")
+#: Go's suites, and then Python's others. Security level 1 permits RSA keys of 1024 bits, as Go does, but not SHA-1 in
+#: a certificate's signature.
+_SUITES = ":".join(("@SECLEVEL=1", *TO_OUTSIDE, "ECDHE+AES:DHE+AES:!aNULL:!aDSS:!AESCCM:!DHE+SHA1"))
 _HASHED_NAME = re.compile(r"[0-9a-f]{8}\.\d+")
-_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 _CRL = re.compile(r"-----BEGIN X509 CRL-----[^-]+-----END X509 CRL-----")
 
 
-def client_context(*, ca_file: str = "", ca_path: str = "", ca_pem: str = "", verify: bool = True) -> ssl.SSLContext:
+def client_context(*, ca_file: str = "", ca_pem: str = "", verify: bool = True) -> ClientContext:
     """Return a context that trusts the given CAs, or the host's if none is given.
 
     Loading the host's CAs takes tens of milliseconds, so do not call this on an event loop.
     Raises OSError (which includes ssl.SSLError) if the given CAs cannot be loaded.
     """
-    if ca_file or ca_path or ca_pem:
-        context = ssl.create_default_context(cafile=ca_file or None, capath=ca_path or None, cadata=ca_pem or None)
+    context = ClientContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False  # the class does that
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.set_ciphers(_SUITES)
+    context.options |= ssl.OP_LEGACY_SERVER_CONNECT  # to a server without RFC 5746, which still cannot renegotiate
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # a listed intermediate is a trust anchor
+    if not verify:
+        context.verify_mode = ssl.CERT_NONE
+    elif ca_file or ca_pem:
+        context.load_verify_locations(ca_file or None, cadata=ca_pem or None)
     else:
-        context = ssl.create_default_context(capath=":".join(_host_directories()))
+        context.load_verify_locations(capath=":".join(_host_directories()))
         with suppress(OSError):  # the handshake then reports an unknown CA
             context.load_verify_locations(_host_file())
-    # Strict mode rejects a CA without a key usage, as `openssl req -x509` makes it.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    if not verify:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
     return context
 
 
@@ -72,7 +80,7 @@ def host_certificates() -> str:
     found = []
     for path in paths:
         with suppress(OSError), open(path, encoding="ascii", errors="ignore") as file:
-            found += _CERTIFICATE.findall(file.read())
+            found += CERTIFICATE.findall(file.read())
     return "\n".join(dict.fromkeys(found))
 
 
@@ -89,7 +97,7 @@ def without_revoked_roots(bundle: str) -> str:
     crl_pems = _CRL.findall(bundle)
     if not crl_pems:
         return bundle
-    return _CERTIFICATE.sub(lambda found: "" if _revokes_itself(found[0], crl_pems) else found[0], bundle)
+    return CERTIFICATE.sub(lambda found: "" if _revokes_itself(found[0], crl_pems) else found[0], bundle)
 
 
 def _revokes_itself(certificate_pem: str, crl_pems: list[str]) -> bool:

@@ -24,8 +24,6 @@ STDIN = "-"
 #: The default limit of a text file, and of one line of a file that is read line by line.
 TEXT_CHARS_MAX = 16 << 20
 SECRET_CHARS_MAX = 64 << 10
-#: A bundle of all public CAs has about 220 KiB.
-PEM_CHARS_MAX = 4 << 20
 
 _CHUNK_BYTES = 1 << 16
 #: A byte order mark, or else an ASCII character, tells the encoding. UTF-32 comes first: it begins like UTF-16.
@@ -158,22 +156,9 @@ def clean_secret(text: str, source: str) -> str:
     return secret
 
 
-def read_pem(name: str) -> str:
-    """Return the certificates or the key in a PEM file, as ASCII.
-
-    Tools write comments around the PEM blocks in any encoding, so other characters are dropped and not refused.
-    """
-    return _joined(name, _decoded(_chunks(name)), PEM_CHARS_MAX).encode("ascii", "ignore").decode()
-
-
-@contextmanager
-def pem_path(name: str) -> Iterator[str]:
-    """Read a PEM file like `read_pem`, and yield the path of an in-memory file with the cleaned content.
-
-    A path is needed because the `ssl` module reads keys only from files.
-    """
-    with in_memory(read_pem(name)) as path:
-        yield path
+def ascii_text(data: bytes) -> str:
+    """Like `decode_text`, but drop all characters other than ASCII, and refuse nothing."""
+    return "".join(_decoded(iter([data]))).encode("ascii", "ignore").decode()
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from rostra.runtime.parsing import inputs
+from rostra.runtime.parsing.pem import read_pem
 
 HELLO_FIELD = "ca_proof"
 CHAIN_MAX = 5
@@ -28,8 +28,8 @@ def proof_fields(cert_file: str, key_file: str, key_hash: str) -> dict[str, obje
     Most clusters ask for no proof. A server that does says what is missing.
     """
     with suppress(OSError, ValueError, TypeError, UnsupportedAlgorithm):
-        chain = x509.load_pem_x509_certificates(inputs.read_pem(cert_file).encode())[:CHAIN_MAX]
-        key = serialization.load_pem_private_key(inputs.read_pem(key_file).encode(), None)
+        chain = x509.load_pem_x509_certificates(read_pem(cert_file).encode())[:CHAIN_MAX]
+        key = serialization.load_pem_private_key(read_pem(key_file).encode(), None)
         if isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey):
             signature = key.sign(_statement(key_hash), *_scheme(key.public_key()))
             return {HELLO_FIELD: (signature, *(one.public_bytes(serialization.Encoding.DER) for one in chain))}

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import hashlib
 import os
-import re
 import resource
 import socket
 import ssl
@@ -25,10 +24,11 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from rostra.runtime.clients.key_pairs import load_key_pair
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.network.accept import until_readable
 from rostra.runtime.network.names import failed_lookup
-from rostra.runtime.parsing import inputs
+from rostra.runtime.parsing.pem import CERTIFICATE, files_below, read_pem
 from rostra.runtime.tls.enrolment_ca import JOIN_NAME, LAPSED_S, NODE_URI, split_pem
 from rostra.runtime.tls.group import GROUP
 from rostra.runtime.tls.transport import Buffers, TlsLayer
@@ -54,8 +54,6 @@ RECORD_BYTES_MAX = (16 << 10) + 256
 #: X509_V_FLAG_NO_CHECK_TIME of OpenSSL, which Python has no name for.
 _NO_CHECK_TIME = 0x200000
 _ENCODING_DER = 2  # of `_ssl.Certificate.public_bytes`
-CA_FILES_MAX = 1000
-_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\r\n \t]+-----END CERTIFICATE-----")
 #: The TLS 1.2 suites that both Consul knows and Python allows by default, by IANA name.
 _CIPHER_SUITES = {
     f"TLS_ECDHE_{key}_WITH_{iana}": f"ECDHE-{key}-{openssl}"
@@ -191,13 +189,7 @@ class HttpsFiles(NamedTuple):
             raise ValueError(expired)
         _read_pem(self.key)
         context = self.without_certificate(oldest, self.anchors())
-        try:
-            with inputs.pem_path(self.cert) as cert, inputs.pem_path(self.key) as key:
-                context.load_cert_chain(cert, key, password="")  # else OpenSSL asks for one on the terminal
-        except OSError as e:
-            is_anothers = isinstance(e, ssl.SSLError) and e.reason == "KEY_VALUES_MISMATCH"
-            why = "it is not the key of the certificate" if is_anothers else "it has no private key as PEM, unencrypted"
-            raise ValueError(f"{self.key}: {why}") from None
+        load_key_pair(context, self.cert, self.key)
         return context
 
     def expiry(self, now: datetime | None) -> str:
@@ -210,7 +202,7 @@ class HttpsFiles(NamedTuple):
         try:
             ends = x509.load_pem_x509_certificate(pem.encode()).not_valid_after_utc
         except ValueError:
-            raise ValueError(f"{self.cert}: it has no certificate as PEM") from None
+            raise ValueError(f"{self.cert}: it has no certificate as PEM, DER or PKCS #7") from None
         is_over = now is not None and ends < now
         return f"{self.cert}: the certificate has expired on {ends:%Y-%m-%d %H:%M} UTC" if is_over else ""
 
@@ -218,16 +210,7 @@ class HttpsFiles(NamedTuple):
         """List the files with the CAs of clients. Raises ValueError for a `ca_path` that is unreadable or empty."""
         if self.ca or not (self.ca_path and self.verify):
             return [self.ca] if self.ca else []
-
-        def fail(error: OSError) -> None:
-            raise ValueError(f"{error.filename}: {error.strerror}")
-
-        files: list[str] = []
-        for directory, below, names in os.walk(self.ca_path, onerror=fail):
-            below[:] = [name for name in below if not name.startswith(".")]  # Kubernetes keeps copies in `..data`
-            files += [os.path.join(directory, name) for name in sorted(names) if not name.startswith(".")]
-            if len(files) > CA_FILES_MAX:
-                raise ValueError(f"{self.ca_path}: it has more than {CA_FILES_MAX} files")
+        files = files_below(self.ca_path)
         if not files:
             raise ValueError(f"{self.ca_path}: it has no CA certificates")
         return files
@@ -238,11 +221,11 @@ class HttpsFiles(NamedTuple):
         """
         found = []
         for path in self.ca_files():
-            text = "\n".join(_CERTIFICATE.findall(_read_pem(path)))
+            text = "\n".join(CERTIFICATE.findall(_read_pem(path)))
             try:
                 ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(cadata=text)
             except ssl.SSLError, ValueError:
-                raise ValueError(f"{path}: it has no certificates as PEM") from None
+                raise ValueError(f"{path}: it has no certificates as PEM, DER or PKCS #7") from None
             found.append(text)
         return "\n".join(found)
 
@@ -273,7 +256,7 @@ def _read_pem(path: str) -> str:
         raise ValueError(f"{path}: it is not a regular file")
     if mode & 0o002:
         raise ValueError(f"{path}: other users of this host can change it")
-    return inputs.read_pem(path)
+    return read_pem(path)
 
 
 def own_https_context(

@@ -12,6 +12,7 @@ from cryptography import x509
 
 from rostra.acl.identity import ServiceIdentity
 from rostra.runtime.parsing.inputs import in_memory
+from rostra.runtime.parsing.pem import as_pem, in_chain_order
 from rostra.runtime.tls.contexts import create_csr
 from rostra.runtime.tls.enrolment_ca import pem
 from rostra.server.ca import issue
@@ -23,17 +24,21 @@ CHAIN_MAX = 5
 CHAIN_CHARS_MAX = 16 << 10
 
 
-def verified_root(chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, leaf_ttl_s: int) -> RootRow:
+def verified_root(
+    chain_pem: str, key_pem: str, trust_domain: str, now_ms: int, leaf_ttl_s: int, *, is_complete: bool = False
+) -> RootRow:
     """Test a certificate chain with a trial handshake, and return the RootRow for it. Raises BadRequest.
 
-    The chain must begin with the intermediate whose private key is `key_pem`, and end with the root.
+    The chain leads from the CA whose private key is `key_pem` to a self-signed root, in any order. If the caller knows
+    that it `is_complete`, its last CA becomes the root even if it is a subordinate CA.
     """
     chain = _read(chain_pem)
     if not issue.is_key_of(key_pem, pem(chain[0])):
         raise BadRequest(
-            "the first certificate does not match the request: put the intermediate first and the root last"
+            f"the chain begins with {chain[0].subject.rfc4514_string()}, which does not match the request:"
+            " give the certificate that was issued for the latest request, and only its issuers"
         )
-    if len(chain) < 2 or chain[-1].issuer != chain[-1].subject:
+    if not is_complete and (len(chain) < 2 or chain[-1].issuer != chain[-1].subject):
         raise BadRequest(f"the chain ends before its root: add the certificate of {chain[-1].issuer.rfc4514_string()}")
     try:
         root = issue.root_row(chain, trust_domain)
@@ -74,7 +79,7 @@ def chain_problem(root: RootRow, key_pem: str, now_ms: int) -> str:
 
 def _read(chain_pem: str) -> list[x509.Certificate]:
     with suppress(ValueError, x509.InvalidVersion):
-        chain = x509.load_pem_x509_certificates(chain_pem.encode())
+        chain = in_chain_order(x509.load_pem_x509_certificates(as_pem(chain_pem.encode()).encode()))
         if len(chain) <= CHAIN_MAX and sum(len(pem(one)) for one in chain) <= CHAIN_CHARS_MAX:
             return chain
     raise BadRequest(f"expected a chain of up to {CHAIN_MAX} certificates in PEM format")
@@ -103,6 +108,7 @@ def _context(protocol: int, shown_pem: str, trusted_pem: str) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in the proxies
     context.load_verify_locations(cadata=trusted_pem)
     with in_memory(shown_pem) as path:  # ssl reads keys from files only
         context.load_cert_chain(path)

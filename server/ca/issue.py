@@ -23,6 +23,7 @@ from msgspec import Struct
 from rostra.acl import identity as spiffe
 from rostra.runtime.clocks.trusted_clock import is_in_future
 from rostra.runtime.tls.enrolment_ca import CA_USES, NODE_URI, key_usage, pem
+from rostra.runtime.tls.name_constraints import violation
 from rostra.server.state.engine.rows import RootRow
 from rostra.wire.errors import BadRequest, Internal
 
@@ -182,6 +183,12 @@ def is_made_here(root: RootRow) -> bool:
     return ".rostra.ca." in x509.load_pem_x509_certificate(root.cert_pem.encode()).subject.rfc4514_string()
 
 
+def may_sign_intermediates(cert_pem: str) -> bool:
+    """Return False for a CA with the path length 0, which may sign only leaves."""
+    extensions = x509.load_pem_x509_certificate(cert_pem.encode()).extensions
+    return not any(isinstance(one.value, x509.BasicConstraints) and one.value.path_length == 0 for one in extensions)
+
+
 def signer_of(root: RootRow) -> str:
     """Return the certificate that signs leaves under this root."""
     return root.intermediates_pem[0] if root.intermediates_pem else root.cert_pem
@@ -202,6 +209,7 @@ def sign_leaf(
     """Sign a leaf certificate for the key in `csr_pem` and the single identity `uri`.
 
     Only the key is taken from the CSR. Raises BadRequest unless the CSR is valid and names exactly that identity.
+    Hosts and addresses that the chain's name constraints forbid are left out, or peers would reject the whole leaf.
     """
     try:
         identity = spiffe.parse(uri)
@@ -211,22 +219,28 @@ def sign_leaf(
         raise BadRequest(f"certificate request: {uri} is not a service or agent of {root.trust_domain}")
     public = _checked_request(csr_pem, uri)
     begin, end = _validity(now_ms, ttl_s)
-    end = min(end, *(_at(life_of(one)[1]) for one in (root.cert_pem, *root.intermediates_pem)))
+    chain = (*root.intermediates_pem, root.cert_pem)
+    end = min(end, *(_at(life_of(one)[1]) for one in chain))
     if _at(now_ms) >= end:
         raise Internal(
             f"the active root {root.id} or its intermediate expired at {end:%Y-%m-%dT%H:%M:%SZ}: if this lasts a"
             " minute, follow the advice of `rostra connect ca status`"
         )
+    names: list[x509.GeneralName] = [x509.DNSName(one) for one in hosts if not violation(one, chain)]
+    names += [x509.IPAddress(ip_address(one)) for one in addresses if not violation(one, chain)]
+    common_name = _common_name(identity, root.trust_domain)
+    if violation(common_name, chain):  # OpenSSL takes a common name with dots for a DNS name
+        common_name = common_name.replace(".", " ")
     certificate = _issue(
         x509.load_pem_x509_certificate(signer_of(root).encode()),
         _load_key(signer_key_pem),
         public,
-        subject=_name(_common_name(identity, root.trust_domain)),
+        subject=_name(common_name),
         serial=serial,
         valid=(begin, end),
         usage=("digital_signature", "key_encipherment", "data_encipherment", "key_agreement"),
         uri=uri,
-        names=[*map(x509.DNSName, hosts), *(x509.IPAddress(ip_address(one)) for one in addresses)],
+        names=names,
     )
     return LeafCertificate(pem(certificate), serial_hex(serial), _ms(begin), _ms(end), uri)
 

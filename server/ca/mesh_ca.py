@@ -15,6 +15,7 @@ from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import RateLimited, get
+from rostra.runtime.tls.name_constraints import has_constraints
 from rostra.server.ca import issue, rotation
 from rostra.server.ca.chain_check import CHAIN_CHARS_MAX, chain_problem, verified_cross, verified_root
 from rostra.server.ca.leaves import present_ca
@@ -33,6 +34,7 @@ from rostra.server.ca.settings import (
     with_cluster_id,
 )
 from rostra.server.ca.status import Alarm, alarms_of, health_of, status_of, warnings_of
+from rostra.server.node import gateway_hosts
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import (
@@ -86,6 +88,7 @@ RENEWAL_AGAIN_S = 600.0
 #: The retry interval for replacing a chain that is not valid now.
 REPAIR_AGAIN_S = 20.0
 ALARM_AGAIN_S = 3600.0
+_HOSTS_SHOWN_MAX = 8
 _ROOT_HAS_CHANGED = "the provider's root has changed: if that is intended, run `rostra connect ca rotate`"
 
 
@@ -240,7 +243,11 @@ class MeshCa:
         if key_pem and is_current and not clock.ahead_s and self._verified != (ca.active, key_pem):
             problem = await asyncio.to_thread(chain_problem, ca.active, key_pem, clock.now_ms)
             self._verified = None if problem else (ca.active, key_pem)
-        return alarms_of(ca, opened, problem, clock.now_ms)
+        alarms = alarms_of(ca, opened, problem, clock.now_ms)
+        if has_constraints((*ca.active.intermediates_pem, ca.active.cert_pem)):
+            forbidden = await self._node.read(lambda tables: gateway_hosts.forbidden_hosts(tables, ca.active))
+            alarms += [Alarm("warning", one, gateway_hosts.REMEDY) for one in forbidden.values()][:_HOSTS_SHOWN_MAX]
+        return alarms
 
     async def _repair(self, ca: Authority, now_ms: int) -> None:
         """Replace the parts of the active chain that are not valid now, unless that needs an operator.
@@ -450,6 +457,8 @@ class MeshCa:
         begins a rotation to that root. If `may_rotate` is false, Conflict is raised instead of beginning the rotation.
         """
         root, key_pem = await call_provider(self._intermediate, provider, config, ca.active.trust_domain, key_pem)
+        if may_rotate:  # a renewal must go on, so it only raises an alarm
+            await self._node.read(lambda tables: gateway_hosts.check_root(tables, root, ca.active))
         now_ms = self._node.wall_ms()
         warnings = warnings_of(config, root)
         if root.id == ca.active.id:
@@ -479,7 +488,8 @@ class MeshCa:
     ) -> tuple[RootRow, str]:
         """Return the provider's root with a new, tested intermediate, and the intermediate's private key. Blocks.
 
-        The intermediate lasts at least until `until_ms`. Raises Conflict if this server's clock is wrong.
+        The intermediate lasts at least until `until_ms`. A supplied CA that may sign only leaves gets none, and its own
+        key is returned. Raises Conflict if this server's clock is wrong.
         """
         settings = settings_of(config)
         clock = self._node.trusted_clock.read()
@@ -489,10 +499,16 @@ class MeshCa:
                 " set its clock, or send the request to another server"
             )
         now_ms = clock.now_ms
-        key_pem = key_pem or issue.create_key(*settings.key)
-        ttl_s = max(settings.intermediate_ttl_s, until_ms // 1000 - now_ms // 1000)
-        chain_pem = provider.sign(issue.intermediate_request(key_pem, trust_domain), now_ms, ttl_s)
-        return verified_root(chain_pem, key_pem, trust_domain, now_ms, settings.leaf_ttl_s), key_pem
+        if isinstance(provider, BuiltIn) and not issue.may_sign_intermediates(provider.root_pem):
+            chain_pem = provider.root_pem
+            key_pem = provider.key_pem
+        else:
+            key_pem = key_pem or issue.create_key(*settings.key)
+            ttl_s = max(settings.intermediate_ttl_s, until_ms // 1000 - now_ms // 1000)
+            chain_pem = provider.sign(issue.intermediate_request(key_pem, trust_domain), now_ms, ttl_s)
+        is_complete = isinstance(provider, BuiltIn)
+        root = verified_root(chain_pem, key_pem, trust_domain, now_ms, settings.leaf_ttl_s, is_complete=is_complete)
+        return root, key_pem
 
     async def _new_provider(self, ca: Authority, config: dict[str, object], supplied: dict[str, str]) -> Provider:
         if "PrivateKey" in supplied:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from rostra.runtime.concurrency.side_threads import SideThreads
+from rostra.runtime.parsing.pem import CERTIFICATE, as_pem
 from rostra.server.ca import issue
 from rostra.server.ca.settings import provider_config, settings_of, vault_credential
 from rostra.server.ca.vault import Vault
@@ -115,10 +116,12 @@ def new_provider(
         made, _ = issue.create_root(trust_domain, now_ms, 1, key_pem=key_pem, ttl_s=settings.root_ttl_s)
     except Exception:  # bad ASN.1, a password, another kind of key: a dozen types
         raise BadRequest("PrivateKey must be an unencrypted EC or RSA key in PEM format") from None
-    root_pem = supplied.get("RootCert", str(made["cert_pem"]))
-    if not issue.is_key_of(key_pem, root_pem) or root_pem.count("-----BEGIN") != 1:
-        raise BadRequest("RootCert must be a single certificate that matches PrivateKey")
-    return BuiltIn(root_pem, key_pem)
+    # A subordinate CA may come with its issuers. The mesh does not trust those, or they could certify any service.
+    given = CERTIFICATE.findall(as_pem(supplied.get("RootCert", str(made["cert_pem"])).encode()))
+    for root_pem in given:
+        if issue.is_key_of(key_pem, root_pem):
+            return BuiltIn(f"{root_pem}\n", key_pem)
+    raise BadRequest("RootCert has no certificate that matches PrivateKey")
 
 
 async def call_provider[T](work: Callable[..., T], *args: object) -> T:

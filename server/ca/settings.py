@@ -233,7 +233,7 @@ CONFIG = Table(
     Field("PrivateKeyBits", Number(), "Their size."),
     Field("CSRMaxPerSecond", Number(digits=2), "Leaves that one server signs in a second."),
     Field("CSRMaxConcurrent", Number(), "Leaves that one server signs at once."),
-    Field("PrivateKey", _PEM, "The key of a root of your own."),
+    Field("PrivateKey", _PEM, "The key of a root or subordinate CA of your own."),
     Field("RootCert", _PEM, "Its certificate."),
     Field("Address", Text(), "Of Vault.", rule=_address),
     Field("Token", Text(), "For Vault.", rule=_header),

@@ -8,20 +8,20 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import islice
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import urljoin, urlsplit
 
 from rostra.runtime.clients.client_tls import client_context
 from rostra.runtime.clients.http_client import ConnectionFailed, Fetched, Tls, Unreachable, fetch
+from rostra.runtime.clients.key_pairs import load_key_pair
 from rostra.runtime.concurrency.backoff import Backoff
-from rostra.runtime.parsing.inputs import InputError, pem_path, read_pem
+from rostra.runtime.parsing.inputs import InputError
+from rostra.runtime.parsing.pem import CERTIFICATE, read_ca_directory, read_pem
 from rostra.server.ca.secret_files import client_certificate_files, is_own_listener, within_token_dirs
 from rostra.server.ca.settings import ProviderConfig
 from rostra.wire.errors import BadRequest
 
-CA_PATH_ENTRIES_MAX = 1024
 #: The time limit of a request with its retries. Vault may need several seconds to generate an RSA key.
 REQUEST_S = 12.0
 #: As in Vault's client: a standby has not yet seen a write (412), a rate limit applies (429), or Vault or its load
@@ -29,7 +29,6 @@ REQUEST_S = 12.0
 TRANSIENT_STATUSES = frozenset({412, 429, 500, *range(502, 600)})
 RETRIES = 3
 FIRST_RETRY_S = 0.5
-_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 
 
 class Refused(BadRequest):
@@ -125,7 +124,7 @@ class VaultClient:
         """Raise ValueError if `url` must not get the credentials. TLS verifies every host by the configured name."""
         configured = urlsplit(self.address)
         target = urlsplit(url)
-        is_verified = self.tls is not None and self.tls.context.check_hostname
+        is_verified = self.tls is not None and self.tls.context.verify_mode != ssl.CERT_NONE
         if target.scheme != configured.scheme or not (is_verified or target.hostname == configured.hostname):
             raise ValueError(f"{target.scheme}://{target.hostname} has another scheme or host than Address")
         # The user who runs a local Vault decides which files it may be sent; see `check_named_by_api`.
@@ -162,8 +161,7 @@ def _tls(config: ProviderConfig, token_dirs: Sequence[str]) -> Tls:
     if files := client_certificate_files(config):
         try:
             cert_file, key_file = (_regular(str(within_token_dirs(*one, token_dirs))) for one in files.items())
-            with pem_path(cert_file) as cert, pem_path(key_file) as key:
-                context.load_cert_chain(cert, key, password="")
+            load_key_pair(context, cert_file, key_file)
         except OSError, ValueError, InputError:
             raise BadRequest(
                 f"CertFile, KeyFile: this server cannot read a certificate from {config['CertFile']}"
@@ -176,9 +174,9 @@ def _trusted(config: ProviderConfig, name: Literal["CAFile", "CAPath"]) -> str:
     """Return the certificates of `CAFile` or of all files below `CAPath`; "" if neither is set."""
     if name not in config:
         return ""
-    path = Path(config[name])
-    files = [path] if name == "CAFile" else filter(Path.is_file, islice(path.rglob("*"), CA_PATH_ENTRIES_MAX))
-    found = [one for file in files for one in _CERTIFICATE.findall(read_pem(_regular(file)))]
+    if name == "CAPath":
+        return read_ca_directory(config[name])
+    found = CERTIFICATE.findall(read_pem(_regular(config[name])))
     if not found:
         raise ssl.SSLError("no certificate")  # and not the system's CAs in their place
     return "\n".join(found)

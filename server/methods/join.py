@@ -10,7 +10,6 @@ import uuid
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
-from rostra.acl.templates import NAME
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.runtime.tls.enrolment_ca import JOIN_NAME, join_authority, pem
 from rostra.runtime.tls.join_token import SECRET_BYTES, SERVERS_MAX, JoinToken
@@ -129,7 +128,7 @@ class Joining:
             used = await self._node.own_write(UseJoinToken(peer.join_token, peer.name, peer.key_hash))
             await self._enrolment.enrol(peer, gone=gone)
             certificate = await self._certificates.node_certificate(peer, {}, caller)
-            token, why_none = await self._token_of(peer)
+            token, shortfall = await self._token_of(peer)
         except RostraError as e:
             self._note(peer, e.message)
             self._refusals.warn(
@@ -137,7 +136,7 @@ class Joining:
             )
             raise
         role = str(used[3])
-        self._note(peer, f"admitted as {role}{f'; {why_none}' if why_none else ''}")
+        self._note(peer, f"admitted as {role}{f'; {shortfall}' if shortfall else ''}")
         log.info("a node has joined", node=peer.name, peer=peer.address, by=peer.join_token, role=role)
         ca_key_pem = self._node.store.secret(CLUSTER_CA_KEY)
         assert ca_key_pem  # it has just signed the certificate
@@ -168,16 +167,20 @@ class Joining:
         return problem
 
     async def _token_of(self, peer: Peer) -> tuple[str, str]:
-        """Create an ACL token for a joining node's agent, and return (the token's secret, "").
+        """Create an ACL token for a joining node's agent. Return its secret, and what it lacks, if anything.
 
-        If the node's name is not valid for a node identity, return ("", an explanation). If ACLs are disabled, return
-        ("", "").
+        If ACLs are disabled, return ("", "").
         """
         if not self._has_acls:
             return "", ""
         name = peer.name.lower()  # node rules are case-insensitive
-        if not NAME.fullmatch(name):
-            return "", "no agent token: an identity has a name of letters, digits, - and _"
+        identities = [("node", name, (self._node.datacenter,)), ("builtin/dns", "", ())]  # the agent also serves DNS
+        shortfall = ""
+        try:
+            self._node.level.check_identities([("node", name)])
+        except Conflict as e:  # during an upgrade; `doctor` later says how to complete the token
+            del identities[0]
+            shortfall = f"its agent token serves only DNS, because {e.message}"
         description = of_agent(peer.name, peer.join_token)
         tokens = await self._node.read(lambda tables: list(tables.tokens.rows.values()))
         made = [row for row in tokens if row.description == description and is_own_token(self._node.tables, row)]
@@ -185,13 +188,11 @@ class Joining:
         if lost:
             await self._node.own_write(DeleteTokens(tuple(row.accessor for row in lost)))
         secret = str(uuid.uuid4())
-        own = ("node", name, (self._node.datacenter,))
-        # the agent serves DNS with it
-        token: dict[str, object] = {"description": description, "identities": (own, ("builtin/dns", "", ()))}
+        token: dict[str, object] = {"description": description, "identities": tuple(identities)}
         if self._node.followed:  # so that nodes can join while the primary is unreachable
             token["is_local"] = True
         await self._node.own_write(SetToken(str(uuid.uuid4()), token, secret=secret))
-        return secret, ""
+        return secret, shortfall
 
     def _note(self, peer: Peer, outcome: str) -> None:
         self._attempts.append(

@@ -9,10 +9,11 @@ A server with `max_feature_level` holds the whole cluster at that level, as a se
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, Protocol
 
 from rostra import __version__
+from rostra.acl.templates import needs_level_12
 from rostra.mesh.entries import field_of_level_12
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
@@ -135,6 +136,12 @@ class ClusterLevel:
         for entry in command.writes:
             if field := field_of_level_12(entry):
                 self.check_replicated(f"{entry['Kind']}/{entry['Name']}: {field}", 12)
+
+    def check_identities(self, identities: Iterable[tuple[str, str]]) -> None:
+        """Raise Conflict if some server would refuse one of these pairs of a template and a name."""
+        for template, name in identities:
+            if needs_level_12(template, name):
+                self.check_replicated(f'an identity for the node "{name}"', 12)
 
     def check_replicated(self, feature: str, needed: int) -> None:
         """Raise Conflict unless this cluster and its secondary datacenters have a feature level.

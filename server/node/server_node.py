@@ -24,6 +24,7 @@ from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
+from rostra.server.node import gateway_hosts
 from rostra.server.node.authorizers import TokenAuthorizers, stored_hash
 from rostra.server.node.early_barriers import EarlyBarriers
 from rostra.server.node.feature_gate import ClusterLevel
@@ -41,7 +42,7 @@ from rostra.server.node.term_marker import TermMarker
 from rostra.server.node.timers import TIMED, TimedOutcome, timers
 from rostra.server.node.watches import Watches
 from rostra.server.raft.log import RaftLog
-from rostra.server.state.access.acl import NO_ACLS, SetToken
+from rostra.server.state.access.acl import NO_ACLS, SetRole, SetToken, identities_in
 from rostra.server.state.commands import COMMAND_VOCABULARY
 from rostra.server.state.discovery.catalog import Deregister
 from rostra.server.state.engine.actor import token_actor
@@ -566,6 +567,10 @@ class ServerNode:
             command = before_log(self)
             if type(command) is ChangeEntries:
                 self.level.check_entries(command)
+                gateway_hosts.check_entries(self.tables, command.writes)
+            elif isinstance(command, SetToken | SetRole):
+                given = command.token if isinstance(command, SetToken) else command.role
+                self.level.check_identities(identities_in(given))
         return command
 
     def is_lock_delayed(self, key: str) -> bool:

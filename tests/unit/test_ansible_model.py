@@ -227,7 +227,7 @@ def test_all_problems_are_reported_together_and_each_once():
     assert checked.problems.splitlines() == [
         "s1, s2, s3, web, db: rostra_http_port must be a whole number, not 'web'",
         "db: rostra_services[0] needs one name: write a list of services, each with its name",
-        "web, db: rostra_node_name: several hosts have web; give each its own",
+        "web, db: rostra_node_name: several hosts have web; give each its own, such as its full host name",
         "s1, s2, s3, web, db: rostra_intentions[0] has the unknown field dest:"
         " use source, destination, action, description, state",
     ]

@@ -1,5 +1,6 @@
-"""The cipher suites that configuration entries can name: from IANA's names to those of OpenSSL and BoringSSL."""
+"""Cipher suites, by the names of OpenSSL and BoringSSL."""
 
+#: The suites that configuration entries can name, by IANA's names.
 CIPHERS = {
     f"TLS_{exchange}_WITH_{cipher}": prefix + short
     for exchange, prefix in (("ECDHE_ECDSA", "ECDHE-ECDSA-"), ("ECDHE_RSA", "ECDHE-RSA-"), ("RSA", ""))
@@ -12,3 +13,5 @@ CIPHERS = {
     )
     if prefix or "AES" in cipher
 }
+#: What Go 1.27's client offers with TLS 1.2, best first. Every client for a server outside the cluster offers these.
+TO_OUTSIDE = tuple(sorted((name for name in CIPHERS.values() if "ECDHE" in name), key=lambda name: name[-4:] == "-SHA"))

@@ -54,6 +54,7 @@ from rostra.server.state.engine.normalize import STATUSES
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import CheckRow, ServiceRow
 from rostra.wire.errors import BadRequest, Denied, NotFound, RostraError
+from rostra.wire.values.dns_names import service_name_warnings
 
 SYNC_ERROR_CHARS_MAX = 300
 TOKEN_HEADER = "X-Rostra-Token"  # noqa: S105
@@ -103,6 +104,7 @@ async def register_service(request: Request, agent: Agent) -> Response:
         service_id = await _changed(register(token=request.own_token))
     those = list(filter(None, map(agent.local.services.get, (service_id, service_id + SIDECAR_SUFFIX))))
     proxies = [one.row.proxy for one in those if one.row.proxy]
+    found += [text for one in those[:1] for text in service_name_warnings(one.row.name)]
     found += [text for proxy in proxies for text in warnings(proxy)]
     found += [str(field) for one in those for field in unapplied_in_registration(one.row)]
     found += following.differences(agent.local.inventory, service_id)

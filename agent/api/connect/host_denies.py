@@ -5,7 +5,7 @@ from contextlib import suppress
 from time import monotonic
 
 from rostra.acl.host_deny import NAME_BYTES_MAX, HostDeny, parse_deny
-from rostra.acl.intention_marks import split_source
+from rostra.acl.intention_marks import split_source, without_namespace
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.envoy.instances import Envoys
@@ -31,7 +31,7 @@ async def list_denies(request: Request, agent: Agent) -> Response:
 
     Beyond Consul: Consul has no host denies.
     """
-    source, destination = (request.query.get(name).removeprefix("default/") for name in ("source", "destination"))
+    source, destination = (without_namespace(request.query.get(name)) for name in ("source", "destination"))
     source = split_source(source)[1]
     if max(len(source), len(destination)) > NAME_BYTES_MAX:
         raise BadRequest(f"a name has at most {NAME_BYTES_MAX} characters")

@@ -12,7 +12,7 @@ import orjson
 from msgspec.structs import replace
 
 from rostra.acl.intention import ANY, Origin, applies, decide
-from rostra.acl.intention_marks import is_local_deny, qualified, split_source
+from rostra.acl.intention_marks import is_local_deny, qualified, split_source, without_namespace
 from rostra.acl.permission import HttpIntention
 from rostra.agent.api.config_entry import as_header, decoded_in, errors_of_write, stored_entry, warnings_header
 from rostra.agent.api.connect.source_sites import decide_for_site, linked_sites
@@ -412,10 +412,10 @@ def _call(request: Request) -> tuple[str, str, str]:
 
 
 def _name(label: str, value: str) -> str:
-    """Return a service name without the prefix `default/`. Raises HttpError if it has more than one slash."""
+    """Return a service name without its namespace. Raises HttpError if it has more than one slash."""
     if value.count("/") > 1:
         raise HttpError(500, f"{label} \"{value}\" is invalid: input can contain at most one '/'")
-    return value.removeprefix("default/")
+    return without_namespace(value)
 
 
 def _intention_id(request: Request) -> str:
@@ -497,7 +497,7 @@ async def _refuse_new_jwt(request: Request, command: SetIntention, jwt: object) 
     """Raise HttpError unless the destination has this JWT requirement, as when a client writes back what it read."""
     if command.action == "deny":
         return
-    destination = command.destination or request.query.get("destination").removeprefix("default/")
+    destination = command.destination or without_namespace(request.query.get("destination"))
     stored = await stored_entry(request, INTENTIONS, destination) if destination else None
     if decode({"Kind": INTENTIONS, "JWT": jwt}).entry.get("JWT") != (stored or {}).get("JWT"):
         raise _refused(f"JWT is refused, because it would not be required: set it in {INTENTIONS}/{destination}")

@@ -1,5 +1,6 @@
 """`/v1/operator/overrides`: tokens and connections that this datacenter refuses, whatever its primary says."""
 
+from rostra.acl.intention_marks import without_namespace
 from rostra.agent.api.connect.odd_names import refuse_odd_names
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
@@ -74,7 +75,7 @@ async def remove_deny(request: Request, agent: Agent) -> Response:
 
 
 def _pair(request: Request) -> tuple[str, str]:
-    source, destination = (request.query.get(name).removeprefix("default/") for name in ("source", "destination"))
+    source, destination = (without_namespace(request.query.get(name)) for name in ("source", "destination"))
     if not source or not destination:
         raise BadRequest("specify the services with ?source= and ?destination=")
     return source, destination

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from rostra.acl.templates import service_token_commands
 from rostra.agent.doctor.facts import (
     Certificate,
     Facts,
@@ -96,6 +97,6 @@ def _lacking(permission: str, datacenter: str) -> Problem:
         return Problem(
             f"the agent's token lacks {permission}", f"`{create}`, then `rostra acl set-agent-token agent TOKEN`"
         )
-    create = f"rostra acl token create -service-identity {shell_words(name)}"
+    create = service_token_commands(name)
     fix = f"`{create}`, set it as `token` in the service definition, then `rostra reload`"
     return Problem(f"the token that registers {name} is invalid or lacks {permission}", fix)

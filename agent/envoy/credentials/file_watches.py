@@ -27,6 +27,7 @@ from rostra.agent.xds.program import user_ids
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.concurrency.tasks import Tasks, retry
 from rostra.runtime.observability import log as _log
+from rostra.runtime.parsing.pem import as_pem
 from rostra.runtime.storage.background_writer import BackgroundWriter
 from rostra.runtime.storage.files import write_if_changed
 
@@ -224,7 +225,7 @@ def _read(source: Source, stamp: str) -> _Reading:
     if source.kind == PAIR and os.path.isabs(source.paths[0]):
         # This uses the agent's permissions, but the expiry is shown only once Envoy has loaded the file itself.
         with suppress(file_reader.Unreadable, file_reader.Unsafe):
-            expires = expiry(file_reader.read(source.paths[0]))
+            expires = expiry(as_pem(file_reader.read(source.paths[0])).encode())
     return _Reading(Version((), expires, stamp), error)
 
 
@@ -235,13 +236,14 @@ def _version_of(source: Source, contents: list[bytes]) -> Version:
 
 def checked(kind: str, paths: Sequence[str], contents: Sequence[bytes]) -> tuple[str, ...]:
     """Return the text to send to Envoy for each file. Raises ValueError, without its content, if one is incomplete."""
-    texts = [one.decode("utf-8-sig", errors="replace") for one in contents]
     if kind == JWKS:
+        text = contents[0].decode("utf-8-sig", errors="replace")
         with suppress(ValueError, LookupError, TypeError, RecursionError):
-            listed = json.loads(texts[0])["keys"]
+            listed = json.loads(text)["keys"]
             if keys := signing_keys(listed):
-                return (texts[0] if len(keys) == len(listed) else json.dumps({"keys": keys}),)
+                return (text if len(keys) == len(listed) else json.dumps({"keys": keys}),)
         raise ValueError(f"{paths[0]} is not a complete JSON Web Key Set with at least one signing key")
+    texts = [as_pem(one) for one in contents]
     certificates = _blocks(paths[0], texts[0], "CERTIFICATE", "CRL")
     if kind == CA:
         return (certificates,)
@@ -268,7 +270,7 @@ def _blocks(path: str, text: str, *labels: str) -> str:
         raise ValueError(f"{path} is incomplete, encrypted or not in PEM format")
     if found := "".join(f"{one[0]}\n" for one in _BLOCK.finditer(text) if one[1].endswith(labels)):
         return found
-    raise ValueError(f"{path} has no {labels[0].lower()} in PEM format")
+    raise ValueError(f"{path} has no {labels[0].lower()} in PEM or DER format")
 
 
 def _is_mismatched(chain: str, key: str) -> bool:

@@ -107,6 +107,7 @@ def _all_problems(envoys: Envoys, row: ServiceRow) -> list[Problem]:
     if envoys.runs_builtin(row.id):
         processes += map(builtin_name, [row.id] if row.kind == MESH else [row.id, ""])
     found += map(Problem, reload_problems(*processes))
+    found += envoys.failed_handshakes.problems_of(row.name)
     return found + envoys.reached_limits.problems_of(service_of(row), OF_CAPACITY, REFUSES_SOME)
 
 

@@ -87,7 +87,7 @@ def add_ingress(compiled: Compiled, own: Inbound, binds: tuple[Address, ...], up
         general = entry.get("TLS", {})
         settings = general | listener.get("TLS", {})
         sds = general.get("SDS", {}) | settings.get("SDS", {})
-        is_enabled = "Enabled" in settings and listener.get("TLS") != {}  # Enabled = false is stored as {}
+        is_enabled = gateways.enables_tls(entry, listener)
         shown = _discovered(sds) or [tls.secret(tls.leaf_name(compiled.own, own.service))] * is_enabled
         chains = []
         for its, names in _server_names(compiled, listener, [one for _, one in found]):

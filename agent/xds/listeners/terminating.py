@@ -98,6 +98,8 @@ def _of_linked(compiled: Compiled, own: Inbound, linked: Linked, roots: tuple[st
         to = action | {"cluster": clusters.add_cluster(compiled, sni, priorities, settings, plan)}
         stat = f"upstream.{target}.default.{datacenter}"
         filters = inbound.filters(compiled, linked.inbound, stat, to, plan.of_filter() if plan else None)
+        if "CAFile" in link:
+            flows.add_upstream_tls(compiled.own, filters[-1]["typed_config"], service)
         if linked.inbound.protocol != "tcp":
             rewrite(compiled, linked, to["cluster"], filters[-1]["typed_config"])
         names = [sni, *(external_name(service, subset, peer, compiled.own.trust_domain) for peer in peers)]

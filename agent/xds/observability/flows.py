@@ -6,7 +6,7 @@ A client controls only the last two. A request also has the key `why`, with the 
 A listener that can refuse it adds `route_name` and `jwt`, and an HTTP/2 listener adds the keys of `DEADLINE`.
 `agent/flows/outcomes.py` reads those. An outbound request has the key `id`, which the lines of its failed attempts
 have as `attempt_of` (`agent/flows/repeats.py`). An inbound request has the key `socket`, with the addresses of its
-connection (`agent/proxies/idle_connections.py`).
+connection (`agent/proxies/idle_connections.py`). A terminating gateway adds `upstream_tls` for a server with TLS.
 
     when  microseconds  tries  sent  received  |  kind  service  peer  port  status  detail  |  method  path
 
@@ -97,6 +97,14 @@ def of_connections(own: Own, into: str = "", *, is_plain: bool = False) -> Json:
     if settings and into and not is_plain:
         settings["access_log"][0]["filter"] = _AFTER_HANDSHAKE
     return settings | _lives(own)
+
+
+def add_upstream_tls(own: Own, proxy: Json, service: str) -> None:
+    """Make the `tcp_proxy` or HTTP connection manager of a terminating gateway log why a TLS handshake has failed."""
+    for logger in proxy.get("access_log", ()):
+        if logger["name"] == "rostra.flows":
+            keys = logger["typed_config"]["log_format"]["json_format"]
+            keys["upstream_tls"] = f"{_name(own.service)}/{_name(service)}/%UPSTREAM_TRANSPORT_FAILURE_REASON%"
 
 
 def of_limited_connections(own: Own, target: Json, site: str) -> list[Json]:

@@ -12,7 +12,8 @@ from rostra.cli.errors import Failed, UsageError, failing, failing_on_os_error
 from rostra.cli.output import as_json, columns, note, say
 from rostra.cli.stop_signals import unwinding_on_stop
 from rostra.runtime.observability.escape import escape
-from rostra.runtime.parsing.inputs import InputError, read_lines, read_pem
+from rostra.runtime.parsing.inputs import InputError, read_lines
+from rostra.runtime.parsing.pem import read_pem
 from rostra.wire.values.shell import shell_words
 
 #: How long a server may search its files before it sends the first line.

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 from rostra.cli.command import Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError, failing_on_os_error
 from rostra.cli.output import say
-from rostra.runtime.parsing.inputs import STDIN, InputError, read_bytes, read_pem, read_text
+from rostra.runtime.parsing.inputs import STDIN, InputError, read_bytes, read_text
+from rostra.runtime.parsing.pem import read_pem
 
 if TYPE_CHECKING:
     from cryptography import x509

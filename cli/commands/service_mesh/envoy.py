@@ -3,7 +3,6 @@
 import json
 import os
 import re
-from pathlib import Path
 from urllib.parse import urlsplit
 
 from rostra.cli.api import Json, path
@@ -11,7 +10,7 @@ from rostra.cli.command import Call, Command, Flag, unsupported
 from rostra.cli.commands.service_mesh.proxy import of_envoy
 from rostra.cli.errors import Failed, UsageError
 from rostra.cli.output import as_json, say, tabbed_json
-from rostra.runtime.parsing.inputs import read_pem
+from rostra.runtime.parsing.pem import read_ca_directory, read_pem
 from rostra.runtime.process import signals, syscalls
 
 
@@ -170,12 +169,8 @@ def _roots(call: Call, *, is_needed: bool) -> str:
     if is_needed and not (file or directory) and not (file := call["ca-file"] or os.environ.get("CONSUL_CACERT")):
         raise Failed("the agent's gRPC port uses TLS: give the CA of its certificate with -grpc-ca-file")
     if file:
-        files = [Path(file)]
-    elif directory:
-        files = sorted(filter(Path.is_file, Path(directory).iterdir()))
-    else:
-        files = []
-    return "\n".join(read_pem(str(one)) for one in files)
+        return read_pem(file)
+    return read_ca_directory(directory) if directory else ""
 
 
 _IDLE = "Accepted for compatibility; has no effect."

@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 from datetime import datetime
 
-from rostra.acl.intention_marks import LOCAL_DENY, is_local_deny, qualified, split_source
+from rostra.acl.intention_marks import LOCAL_DENY, is_local_deny, qualified, split_source, without_namespace
 from rostra.cli.api import ApiError, Client, path
 from rostra.cli.command import FORMAT, Call, Command, CommandTable, Flag, deferred
 from rostra.cli.commands.shared import host_denies
@@ -60,12 +60,12 @@ def _wanted(call: Call) -> list[dict[str, Any]]:
         return intentions
     if len(call.args) != 2:
         raise Failed("Error: Must specify two arguments: source and destination")
-    peer, source = split_source(call.args[0])
+    peer, source = split_source(without_namespace(call.args[0]))
     return [
         {
             "SourceName": source,
             **({"SourcePeer": peer} if peer else {}),
-            "DestinationName": call.args[1],
+            "DestinationName": without_namespace(call.args[1]),
             "SourceType": "consul",
             "Action": "deny" if call["deny"] else "allow",
             "Meta": call["meta"],
@@ -187,7 +187,7 @@ def _named(call: Call, usage: str) -> dict[str, Any]:
             found = call.client.find(path("connect", "intentions", call.args[0]))
             what = f"with ID {call.args[0]!r}"
         else:
-            found = _find(call.client, *call.args)
+            found = _find(call.client, *map(without_namespace, call.args))
             what = f'with source "{call.args[0]}" and destination "{call.args[1]}"'
     if not found:
         raise Failed(f"Error: Intention {what} not found.")

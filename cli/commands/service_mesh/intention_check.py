@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from rostra.acl.intention import ANY, Origin
-from rostra.acl.intention_marks import LOCAL_DENY, is_local_deny, split_source
+from rostra.acl.intention_marks import LOCAL_DENY, is_local_deny, split_source, without_namespace
 from rostra.acl.permission import HttpRequest
 from rostra.cli import findings
 from rostra.cli.api import ApiError, Client, path
@@ -46,7 +46,7 @@ _STRICTER = "stricter"
 def _explain(call: Call) -> int:
     if len(call.args) != 2:
         raise Failed("Error: command requires exactly two arguments: src and dst", 2)
-    source, destination = call.args
+    source, destination = map(without_namespace, call.args)
     if blocked := host_denies.blocked(call, source, destination):
         if blocked.applies:
             winner = f"{blocked.rules} (host deny)"

@@ -5,7 +5,8 @@ from rostra.cli.command import ALWAYS_JSON, FORMAT, Call, Command, Flag, Run
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, columns, say, tabbed_json
 from rostra.cli.rotation_progress import RotationProgress
-from rostra.runtime.parsing.inputs import read_json, read_pem
+from rostra.runtime.parsing.inputs import read_json
+from rostra.runtime.parsing.pem import CERTIFICATE, read_pem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -46,10 +47,15 @@ def _csr(call: Call) -> None:
 
 def _import(call: Call) -> None:
     if not call.args:
-        raise UsageError("give the certificate files: the intermediate first, the root last")
-    chain = "\n".join(map(read_pem, call.args))
-    if "PRIVATE KEY" in chain:
-        raise Failed("these files contain a private key, which must stay with you: give only certificates")
+        raise UsageError("give the files with the intermediate's certificate and with its issuers, up to the root")
+    chain = ""
+    for name in call.args:
+        text = read_pem(name)
+        if "PRIVATE KEY" in text:
+            raise Failed(f"{name} contains a private key, which must stay with you: give only certificates")
+        if not (certificates := CERTIFICATE.findall(text)):
+            raise Failed(f"{name} has no certificate as PEM, DER or PKCS #7")
+        chain += "".join(f"{one}\n" for one in certificates)
     with failing("Error importing the chain"):
         say(_BEGUN if _change(call, "chain", {"Chain": chain}) else "The new intermediate certificate is now signing.")
 

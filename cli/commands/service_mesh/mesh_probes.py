@@ -179,7 +179,7 @@ def mesh_handshake(name: str, at: Listener, roots_pem: str, service: str, server
     if problem := _listener_problem(name, at):
         return problem
     context = client_context(ca_pem=roots_pem)
-    context.check_hostname = False  # the identity is a URI
+    context.checks_name = False  # the identity is a URI
     try:
         with _connect(at) as plain, context.wrap_socket(plain, server_hostname=server_name) as secured:
             names: object = (secured.getpeercert() or {}).get("subjectAltName", ())

@@ -9,6 +9,7 @@ from rostra.cli.errors import Failed, failing
 from rostra.cli.outage import without_servers
 from rostra.cli.output import columns, note, say, warn
 from rostra.wire.conventions.serving import PREFERRED, USABLE
+from rostra.wire.values.dns_names import service_name_warnings
 from rostra.wire.values.shell import shell_words
 
 
@@ -43,7 +44,8 @@ def _service(call: Call) -> int:
 
 
 def _show_other_clients(call: Call, name: str, candidates: list[dict[str, Any]]) -> None:
-    """Say where DNS or the mesh uses instances that the health API omits."""
+    """Say where DNS or the mesh uses other instances than the health API."""
+    warn(*service_name_warnings(name))
     if call["passing"] and any(one["Status"] == "warning" for one in candidates):
         note(
             "DNS and the mesh can use instances with a warning: see"
@@ -68,12 +70,14 @@ def _show_refused(refused: list[dict[str, str]], candidates: list[dict[str, Any]
         elif (one["Node"], one["ServiceID"]) in listed:
             say("Its status above is outdated: the catalog keeps the last accepted one.")
     if any("Permission denied" in one["Reason"] or "ACL not found" in one["Reason"] for one in refused):
+        from rostra.acl.templates import service_token_commands
+
         say(
             "To fix it, give the service a token with service:write. On its node:",
             "  - If it was registered with the CLI or the API, run `rostra services register -create-token FILE`.",
             "  - If its file is in the configuration directory, run"
-            f" `rostra acl token create -service-identity={shell_words(refused[0]['ServiceName'])}`, set `token` in"
-            " that file, and run `rostra reload`.",
+            f" `{service_token_commands(refused[0]['ServiceName'])}`, set `token` in that file, and run"
+            " `rostra reload`.",
         )
 
 

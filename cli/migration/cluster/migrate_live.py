@@ -14,7 +14,7 @@ from rostra.cli.migration.cluster.resources import first_names
 from rostra.cli.migration.migrate_source import FROM_FLAGS
 from rostra.cli.output import columns, note, progress, say
 from rostra.runtime.clients.client_settings import read_token_file
-from rostra.runtime.parsing.inputs import read_pem
+from rostra.runtime.parsing.pem import read_pem
 from rostra.wire.methods.migration import HOLD_S, HOLD_S_MAX
 
 BLOCKED = 2  # exit status

@@ -135,7 +135,7 @@ def test_external_root_is_validated_before_use(agent: Agent, tmp_path: Path) -> 
     for chain, told in (
         ("nothing", "expected a chain"),
         (outside.sign(request), "add the certificate of CN=corp-1"),
-        (root + outside.sign(request), "put the intermediate first"),
+        (root, "does not match the request"),
         (outside.sign(request, days=1) + root, "needs a longer life"),
         (outside.sign(request) + first["RootCert"], "proxies would refuse"),
         (outside.sign(request, "basicConstraints=CA:false") + root, "proxies would refuse"),

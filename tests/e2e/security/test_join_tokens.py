@@ -21,7 +21,7 @@ from rostra.wire.rpc import RpcClient, check_hello, hello
 from rostra.wire.transport.connection import FrameConnection
 from tests.support import waiting
 from tests.support.hosts.init import PORTS, Founded, Host
-from tests.support.processes import Processes, eventually
+from tests.support.processes import Processes, dig_short, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
@@ -83,6 +83,20 @@ def test_an_agent_joins_by_the_token_in_its_configuration(founded: Founded, modu
     (host.directory / "config" / "agent.json").write_text(json.dumps(settings))
     host.start()
     eventually("it is a member", lambda: founded.members().get("c3") == "client", 20)
+
+
+def test_host_with_a_full_name_gets_a_token_for_its_node_and_dns(founded: Founded, module_processes: Processes) -> None:
+    host = Host.new(module_processes, "Db1.example.test")
+    done = host.init("-join=-", stdin=founded.new_token())
+    assert done.status == 0, done.err
+    assert "DNS cannot" not in done.err
+
+    host.start()
+
+    eventually("it resolves services", lambda: dig_short(host.address, PORTS.dns, "consul.service.consul"), 20)
+    eventually("others find it", lambda: founded.server.finds(host.name), 20)
+    made = host.rostra("acl", "token", "create", f"-node-identity={host.name}:dc1", token=founded.management)
+    assert made.status == 0, made.err
 
 
 def test_token_admits_only_its_intended_node_until_it_expires(founded: Founded, tmp_path: Path) -> None:

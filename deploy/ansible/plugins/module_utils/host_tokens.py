@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterable
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -140,7 +141,9 @@ def read_certificate(batch: Batch) -> Answers:
 
 
 def _object_name(prefix: str, node_name: str) -> str:
-    return f"{prefix}-{re.sub('[^A-Za-z0-9_-]', '-', node_name)}"
+    """Return the name of a node's own role or policy. Such a name has no dots, and `a.b` must differ from `a-b`."""
+    digest = f"-{sha256(node_name.encode()).hexdigest()[:8]}" if "." in node_name else ""
+    return f"{prefix}-{node_name.replace('.', '-')}{digest}"
 
 
 def _tokens_by_description(api: Api) -> dict[str, list[Fields]]:

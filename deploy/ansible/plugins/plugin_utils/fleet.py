@@ -93,9 +93,10 @@ class Fleet:
             users["node_name", "", self._of(host, "node_name")].append(host)
             users["bind_address", self._of(host, "site"), self._of(host, "bind_address")].append(host)
         for (name, _site, value), hosts in users.items():
+            example = ", such as its full host name" if name == "node_name" else ""
             for host in hosts if value and len(hosts) > 1 else ():
                 if host in self._models:
-                    self.problems.add(host, f"{PREFIX}{name}: several hosts have {value}; give each its own")
+                    self.problems.add(host, f"{PREFIX}{name}: several hosts have {value}; give each its own{example}")
 
     def _check_addresses(self, sites: list[str]) -> None:
         """Report the hosts outside the run whose address the run needs, but cannot evaluate."""

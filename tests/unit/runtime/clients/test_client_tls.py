@@ -285,7 +285,7 @@ def test_certificate_for_another_name_is_rejected_with_the_reason(server, trust)
     assert "certificate is not valid for 'db.example'" in result.output
 
 
-def test_no_other_module_makes_a_default_context():
+def test_no_module_makes_a_default_context():
     parts = [part for part in (ROOT / "src/rostra").iterdir() if part.is_dir()]
     users = [file.name for part in parts for file in part.rglob("*.py") if "create_default_context" in file.read_text()]
-    assert users == ["client_tls.py"]
+    assert users == []

@@ -10,6 +10,7 @@ import pytest
 
 from rostra.runtime.parsing import hcl, inputs
 from rostra.runtime.parsing.inputs import InputError
+from rostra.runtime.parsing.pem import read_pem
 from rostra.server.node.policies import grants_in
 from rostra.wire.values.durations import parse_duration
 from tests.support.saved_files import SAVED_AS
@@ -64,7 +65,7 @@ def test_invalid_text_is_refused_with_its_file_and_line(file, data, message):
 
 def test_missing_files_and_directories_are_named(tmp_path):
     assert error_of(inputs.read_text, str(tmp_path)) == f"{tmp_path}: Is a directory"
-    assert error_of(inputs.read_pem, f"{tmp_path}/no") == f"{tmp_path}/no: No such file or directory"
+    assert error_of(read_pem, f"{tmp_path}/no") == f"{tmp_path}/no: No such file or directory"
 
 
 @pytest.mark.parametrize(
@@ -74,7 +75,7 @@ def test_missing_files_and_directories_are_named(tmp_path):
         (lambda: inputs.read_text("-", 10), "stdin: it has more than 10 characters"),
         (lambda: list(inputs.read_lines("-", 10)), "stdin:1: the line has more than 10 characters"),
         (lambda: inputs.read_secret("-"), "stdin:1: the line has more than 65536 characters"),
-        (lambda: inputs.read_pem("-"), "stdin: it has more than 4194304 characters"),
+        (lambda: read_pem("-"), "stdin: it has more than 4194304 bytes"),
     ],
 )
 def test_endless_input_stops_at_the_limit(monkeypatch, read, message):
@@ -134,7 +135,7 @@ def test_stored_rules_keep_their_denies_although_new_ones_would_be_refused():
 
 
 def test_comments_of_a_pem_file_may_be_in_any_encoding(file):
-    assert inputs.read_pem(file("Köln\r\n-----BEGIN X-----\r\n".encode("cp1252"))) == "Kln\n-----BEGIN X-----\n"
+    assert read_pem(file("Köln\r\n-----BEGIN X-----\r\n".encode("cp1252"))) == "Kln\n-----BEGIN X-----\n"
 
 
 def test_a_duration_of_thousands_of_digits_is_an_invalid_duration():

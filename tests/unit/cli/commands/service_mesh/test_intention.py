@@ -24,6 +24,13 @@ def test_create_writes_the_exact_intention(rostra_cli: Any, agent: Any) -> None:
     }  # fmt: skip
 
 
+@pytest.mark.parametrize(("given", "name"), [("default/x", "x"), ("*/*", "*")])
+def test_create_accepts_the_default_namespace(rostra_cli, agent, given, name):
+    agent.on("PUT", EXACT, b"true")
+
+    assert rostra_cli("intention", "create", "-deny", given, given) == (0, f"Created: {name} => {name} (deny)\n", "")
+
+
 def test_creating_an_existing_intention_needs_replace(rostra_cli: Any, agent: Any) -> None:
     agent.on("GET", EXACT, DENY)
     agent.on("PUT", EXACT, b"true")
