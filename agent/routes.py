@@ -28,6 +28,7 @@ from rostra.agent.api import (
 )
 from rostra.agent.api.acl import routes as acl
 from rostra.agent.api.agent import (
+    backup_result,
     conditions,
     dns,
     info,
@@ -70,6 +71,7 @@ _MODULES = (
     acl,
     audit,
     auth_method,
+    backup_result,
     ca,
     catalog,
     cluster_ca,

@@ -6,6 +6,7 @@ scope.py       refuses a command line whose limit is empty or would be ignored
 api.py         the HTTP client
 output.py      all printing, with control characters escaped on a terminal
 arguments.py   data given as `@FILE`, `-` or literally; `runtime/parsing/inputs.py` reads every file
+streams.py     whole files that may be `-` or a pipe
 entry_files.py reads configuration entries; `entry_directories.py` finds their files
 entry_changes.py decides what `config apply` writes and deletes; `entry_denies.py` keeps other writers' denies
 commands/      one module for each top-level command

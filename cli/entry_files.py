@@ -136,12 +136,13 @@ def decoded(shown: Json) -> Json:
 
 def read_snapshot(name: str) -> dict[EntryKey, Json]:
     """Return all configuration entries in a snapshot file. Raises Failed."""
+    from rostra.cli.streams import open_seekable
     from rostra.server.backup.verify import look
     from rostra.server.state.mesh.config_entry import all_entries
     from rostra.wire.errors import RostraError
 
     try:
-        with open(name, "rb") as file:
+        with open_seekable(name) as file:
             return all_entries(look(file).tables)
     except (OSError, RostraError) as e:
         raise Failed(f"{name}: {getattr(e, 'strerror', None) or e}") from None

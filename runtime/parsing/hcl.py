@@ -9,6 +9,10 @@ label adds a level: `service "web" { … }` is {"service": {"web": {…}}}. `${�
 
 import math
 import re
+from array import array
+from bisect import bisect_right
+from functools import cached_property
+from itertools import chain
 from typing import Any
 
 NESTING_MAX = 100
@@ -16,31 +20,33 @@ TOO_DEEP = f"nested more than {NESTING_MAX} levels deep"
 LONE_SURROGATE = "a string has half of a surrogate pair (\\ud800 to \\udfff), which is not a character"
 _NUMBER_CHARS_MAX = 100
 
+# Repeated groups are possessive. Otherwise `re` keeps 200 bytes for each repetition, to be able to backtrack.
 _HCL_TOKEN = re.compile(
     r"""(?P<name>[^\W\d][\w.-]*)
       | (?P<number>-?(?:0[xX][0-9a-fA-F]+|\d+(?:\.\d+)?(?:[eE][+-]?\d+)?)(?![\w.]))
-      | (?P<string>"(?:[^"\\\n$]|\\[^\n]|\$(?!\{))*")
+      | (?P<string>"(?:[^"\\\n$]++|\\[^\n]|\$(?!\{))*+")
       | (?P<heredoc><<-?[^\W\d]\w*[ \t]*\r?\n)
       | (?P<mark>[{}\[\]=,])""",
     re.VERBOSE,
 )
-_HCL_SPACE = re.compile(r"(?:[ \t\r\n\ufeff]+|#[^\n]*|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
+_HCL_SPACE = re.compile(r"(?:[ \t\r\n\ufeff]++|#[^\n]*+|//[^\n]*+|/\*.*?\*/)*+", re.DOTALL)
 
 _JSON_TOKEN = re.compile(
     r"""(?P<name>true|false|null)\b
       | (?P<number>-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?(?![\w.]))
-      | (?P<string>"(?:[^"\\\x00-\x1f]|\\[^\n])*")
+      | (?P<string>"(?:[^"\\\x00-\x1f]++|\\[^\n])*+")
       | (?P<mark>[{}\[\]:,])""",
     re.VERBOSE | re.ASCII,
 )
 _JSON_SPACE = re.compile(r"[ \t\r\n\ufeff]*")
 
 _ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|x[0-9a-fA-F]{2}|[0-7]{3}|.)", re.DOTALL)
+_SURROGATE = re.compile("[\ud800-\udfff]")
 _SIMPLE_ESCAPES = {"n": "\n", "t": "\t", "r": "\r", "a": "\a", "b": "\b", "f": "\f", "v": "\v", '"': '"', "\\": "\\"}
 _CONSTANTS = {"true": True, "false": False}
 _END = "end of file"
 #: A run of escapes for bytes above 127. An escaped backslash is matched too, so that it cannot start such a run.
-_HIGH_BYTES = re.compile(r"\\\\|(?:\\x[89a-fA-F][0-9a-fA-F]|\\[23][0-7]{2})+")
+_HIGH_BYTES = re.compile(r"\\\\|(?:\\x[89a-fA-F][0-9a-fA-F]|\\[23][0-7]{2})++")
 
 #: A block as it was written: one {key: value} for each entry, in order.
 Entries = tuple[dict[str, Any], ...]
@@ -77,7 +83,12 @@ class Document:
         return f"{self.file}:{line}:{column}"
 
     def _line_column(self, offset: int) -> tuple[int, int]:
-        return self._text.count("\n", 0, offset) + 1, offset - self._text.rfind("\n", 0, offset)
+        line = bisect_right(self._line_starts, offset)
+        return line, offset - self._line_starts[line - 1] + 1
+
+    @cached_property
+    def _line_starts(self) -> array[int]:
+        return array("L", chain([0], (found.end() for found in re.finditer("\n", self._text))))
 
 
 def parse_hcl(text: str, file: str = "") -> Document:
@@ -186,7 +197,7 @@ class _Scanner:
             return self.odd_escape(code, at + 1 + found.start())
 
         text = _ESCAPE.sub(character, body)
-        if any("\ud800" <= c <= "\udfff" for c in text):
+        if _SURROGATE.search(text):
             errors = "replace" if self.is_stored else "strict"
             try:  # JSON writes 😀 as two \u
                 text = text.encode("utf-16", "surrogatepass").decode("utf-16", errors)
@@ -413,9 +424,8 @@ class _Hcl(_Scanner):
         body = self.text[self.position : end.start()]
         self.position = end.end()
         prefix = end.group(1)
-        lines = body.split("\n")[:-1]
-        if indented and prefix and all(line.startswith(prefix) for line in lines):
-            return "".join(line[len(prefix) :] + "\n" for line in lines)
+        if indented and prefix and f"\n{body}".count(f"\n{prefix}") == body.count("\n"):
+            return f"\n{body}".replace(f"\n{prefix}", "\n")[1:]
         return body
 
 

@@ -7,16 +7,13 @@ key ID is the start of the SHA-256 of the public key, so it also serves as a che
 
 import base64
 import hashlib
-import os
 import re
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hpke
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from rostra.runtime.storage.files import atomic_file
 from rostra.wire.errors import BadRequest
 
 PREFIX = "rostra-recovery1"
@@ -54,11 +51,10 @@ class RecoveryKey:
     def id(self) -> str:
         return key_id(self.public_key)
 
-    def write(self, path: Path) -> None:
-        """Create the file durably, with mode 0600. Raises OSError, and FileExistsError instead of overwriting."""
+    def line(self) -> bytes:
+        """Return the content of a key file, which is secret."""
         secret = base64.urlsafe_b64encode(self.private_key.private_bytes_raw()).decode().rstrip("=")
-        with atomic_file(path, put=os.link) as file:
-            file.write(f"{PREFIX}.{self.cluster_id}.{self.id}.{secret}\n".encode())
+        return f"{PREFIX}.{self.cluster_id}.{self.id}.{secret}\n".encode()
 
     def decrypt(self, data: bytes) -> bytes:
         """Decrypt what `encrypt` produced for this key. Raises BadRequest."""

@@ -86,7 +86,7 @@ def test_the_play_rebuilds_three_destroyed_servers(lab: hosts.Lab, wheelhouse: P
         for name in SERVERS:
             lab.replace_disk(host[name])
         eventually("Ansible reconnects", lambda: not any((lab.directory / "cp").iterdir()), 60)
-        RecoveryKey.generate("another-cluster").write(lab.directory / "other.key")
+        (lab.directory / "other.key").write_bytes(RecoveryKey.generate("another-cluster").line())
         refused = ansible.play("rebuild", *files[:2], "-e", "rostra_recovery_key=./other.key")
         assert "belongs to cluster another-cluster" in refused.stdout, refused.stdout
         preview, _ = played(ansible, "rebuild", *files, "-e", "rostra_rebuild_preview=yes", "--limit=all:!web-1")

@@ -38,8 +38,8 @@ conda_install "$prefix" 'nomad>=1.11,<1.12' 'vault>=2.0,<2.1' 'traefik>=3.7,<3.8
 conda_install "$servers" 'nginx>=1.31,<1.32' 'postgresql>=18,<19' 'redis-server>=8.8,<8.9'
 pip_install "$servers/python" tests/programs/applications/served/requirements.txt
 
-# An S3 server that checks signatures, and its client.
-conda_install "$PWD/.peers/s3" 'seaweedfs>=4.18,<4.19'
+# An S3 server that checks signatures, and its clients.
+conda_install "$PWD/.peers/s3" 'seaweedfs>=4.18,<4.19' 'rclone>=1.73,<2'
 pip_install "$PWD/.peers/s3/python" tests/programs/object_store/requirements.txt
 
 # The first two packages are for Nomad's bridge networking, which sidecars and gateways use.

@@ -6,7 +6,7 @@ cluster therefore never uses a recovery key whose private key was not saved.
 
 import base64
 import json
-from pathlib import Path
+import os
 from typing import TYPE_CHECKING
 
 from rostra.cli.api import ApiError, Client, path
@@ -33,8 +33,9 @@ def read_key(name: str) -> RecoveryKey:
             raise Failed(f"{name}: {e.message}") from None
 
 
-def create_key(client: Client, file: Path, *, replace: bool = False) -> dict[str, str]:
+def create_key(client: Client, file: str, *, replace: bool = False) -> dict[str, str]:
     """Write a new recovery key to `file`, register it with the cluster, and return its status. Raises Failed."""
+    from rostra.cli.streams import is_stream, output_file
     from rostra.runtime.storage.recovery_key import RecoveryKey
 
     current = client.get(_PATH)
@@ -42,7 +43,8 @@ def create_key(client: Client, file: Path, *, replace: bool = False) -> dict[str
         raise Failed(f"the cluster already has recovery key {current['ID']}; use -replace to replace it")
     key = RecoveryKey.generate(current["ClusterID"])
     try:
-        key.write(file)
+        with output_file(file, put=os.link) as output:
+            output.write(key.line())
     except FileExistsError:
         raise Failed(f"{file} already exists, and a key file is never overwritten; choose another name") from None
     except OSError as e:
@@ -52,19 +54,24 @@ def create_key(client: Client, file: Path, *, replace: bool = False) -> dict[str
         return dict(json.loads(client.put(_PATH, body).body))
     except Failed as e:
         if isinstance(e, ApiError) and e.code < 500:
-            file.unlink()
+            if not is_stream(file):
+                os.unlink(file)
             raise
         raise Failed(f"{e}. If `rostra recovery-key status` shows {key.id}, keep {file}; otherwise delete it") from None
 
 
 def _create(call: Call) -> None:
-    if not call.args or call.args[0] in ("", "-"):
+    from rostra.cli.streams import STANDARD, teller
+
+    if not call.args or not call.args[0]:
         raise UsageError("name the FILE to write the key to")
+    if call.args[0] == STANDARD and call["format"] == "json":
+        raise UsageError("standard output cannot carry both the key and -format=json")
     with failing("Error creating the recovery key"):
-        made = create_key(call.client, Path(call.args[0]), replace=call["replace"])
+        made = create_key(call.client, call.args[0], replace=call["replace"])
     if call.print_if_json(made):
         return
-    say(f"Wrote recovery key {made['ID']} of cluster {made['ClusterID']} to {call.args[0]}")
+    teller(call.args[0])(f"Wrote recovery key {made['ID']} of cluster {made['ClusterID']} to {call.args[0]}")
     note("Move the file off the servers, and store it apart from the snapshots.")
     note("It does not open earlier snapshots, so save one now: rostra snapshot save FILE")
 

@@ -8,9 +8,10 @@ strings and values, without the overhead of the file's encoding.
 """
 
 import base64
+import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import groupby
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
@@ -21,6 +22,7 @@ from rostra.cli.commands.cluster.recovery_key import KEY_FLAG, read_key
 from rostra.cli.errors import Failed, UsageError, failing, failing_on_os_error
 from rostra.cli.output import as_json, columns, note, progress, say, warn, wide_columns
 from rostra.cli.stop_signals import unwinding_on_stop
+from rostra.cli.streams import STANDARD, is_stream, memory_file, open_seekable, output_file, teller
 from rostra.runtime.consul_version import is_called_consul
 from rostra.wire.conventions.site_changes import describe, describe_revoked
 from rostra.wire.errors import RostraError
@@ -33,14 +35,25 @@ RESTORE_S = 3600.0
 
 
 def _save(call: Call) -> None:
-    from rostra.server.backup.verify import save
+    from rostra.server.backup.verify import look
 
-    where = _with_appended(call, Path(_file(call)))
-    if where.exists() and not where.is_file():
-        raise Failed(f"{where}: exists and is not a regular file; nothing was saved")
-    with unwinding_on_stop(), failing("Error saving snapshot"), _reporting_errors(where):
-        saved = save(where, _counted(call.client.follow(path("snapshot"))))
-    say(f"Saved and verified snapshot to index {saved.origin.at_index}")
+    where = _file(call)
+    if is_stream(where) and call["append-filename"]:
+        raise UsageError("-append-filename needs the name of a file, not a stream")
+    where = _with_appended(call, where)
+    with (
+        unwinding_on_stop(),
+        failing("Error saving snapshot"),
+        _reporting_errors(where),
+        output_file(where, is_binary=True) as output,
+        nullcontext(output) if output.readable() else memory_file() as file,  # a stream gets only a verified snapshot
+    ):
+        file.writelines(_counted(call.client.follow(path("snapshot"))))
+        saved = look(file)
+        if file is not output:
+            file.seek(0)
+            shutil.copyfileobj(file, output)
+    teller(where)(f"Saved and verified snapshot to index {saved.origin.at_index}")
     note(f"{where}: {saved.bytes} bytes, {saved.rows}")
     if saved.recovery is not None:
         note(f"Recovery key {saved.recovery.key_id} can rebuild the cluster from this snapshot.")
@@ -49,13 +62,14 @@ def _save(call: Call) -> None:
         note("Create a recovery key, then save again: rostra recovery-key create FILE")
 
 
-def _with_appended(call: Call, file: Path) -> Path:
+def _with_appended(call: Call, name: str) -> str:
     """Insert the values that -append-filename selects (version, dc, node, status, in that order) before the
     extension.
     """
     wanted = set(filter(None, call["append-filename"].split(",")))
+    file = Path(name)
     if not wanted or not file.name:
-        return file
+        return name
     if unknown := wanted - {"version", "dc", "node", "status"}:
         raise UsageError(f'-append-filename takes version, dc, node and status, not "{min(unknown)}"')
     with failing("Error querying the agent"):
@@ -64,8 +78,8 @@ def _with_appended(call: Call, file: Path) -> Path:
     is_leader = about["Stats"].get("consul", {}).get("leader") == "true"
     parts = {"version": config["Version"], "dc": call["datacenter"] or config["Datacenter"], "node": config["NodeName"]}
     parts["status"] = "leader" if is_leader else "follower"
-    appended = "".join(f"-{text}" for name, text in parts.items() if name in wanted).replace("/", "_")
-    return file.with_name(f"{file.stem}{appended}{file.suffix}")
+    appended = "".join(f"-{text}" for part, text in parts.items() if part in wanted).replace("/", "_")
+    return str(file.with_name(f"{file.stem}{appended}{file.suffix}"))
 
 
 def _restore(call: Call) -> None:
@@ -96,8 +110,6 @@ def _restore(call: Call) -> None:
 
 def _warn_of_token_losses(call: Call, file: IO[bytes]) -> None:
     """Print the services that lose their token. A failure must not prevent the restore."""
-    if not file.seekable():
-        return
     with suppress(Failed):  # Consul lacks the route, and the restore reports any other error
         for line in _token_losses(_upload_for_preview(call, file)):
             note(line)
@@ -149,7 +161,7 @@ def _preview(call: Call, file: IO[bytes]) -> None:
     ):
         present.writelines(_counted(call.client.follow(path("snapshot"))))
         now = look(present)
-    with failing("Error verifying snapshot"), _reporting_errors(Path(call.args[0])):
+    with failing("Error verifying snapshot"), _reporting_errors(call.args[0]):
         saved = look(file, parts(call["keep"]))
     compared = _compare_at_servers(call, file)
     found = changes(
@@ -196,7 +208,7 @@ def _upload_for_preview(call: Call, file: IO[bytes]) -> Any:
 def _verified(call: Call) -> Saved:
     from rostra.server.backup.verify import look
 
-    with _opened(call) as file, failing("Error verifying snapshot"), _reporting_errors(Path(call.args[0])):
+    with _opened(call) as file, failing("Error verifying snapshot"), _reporting_errors(call.args[0]):
         return look(file)
 
 
@@ -204,9 +216,8 @@ def opened_with_key(call: Call) -> Saved:
     """Open the snapshot file in the first argument, and decrypt its secrets with -recovery-key. Raises Failed."""
     from rostra.server.backup.verify import open_with_key
 
-    key = read_key(call["recovery-key"])
-    with _opened(call) as file, _reporting_errors(Path(call.args[0])):
-        return open_with_key(file, key)
+    with _opened(call) as file, _reporting_errors(call.args[0]):
+        return open_with_key(file, read_key(call["recovery-key"]))
 
 
 def _verify(call: Call) -> None:
@@ -218,7 +229,7 @@ def _verify(call: Call) -> None:
         raise UsageError("-recovery-key=FILE is required; `rostra snapshot inspect` checks a snapshot without a key")
     with failing("Error verifying snapshot"):
         saved = opened_with_key(call)
-        with _reporting_errors(Path(call.args[0])):
+        with _reporting_errors(call.args[0]):
             rebuild = Rebuild(saved)  # in memory, as a trial
     assert saved.recovery is not None
     origin = saved.origin
@@ -280,12 +291,15 @@ def _file(call: Call) -> str:
 
 def _opened(call: Call) -> IO[bytes]:
     name = _file(call)
+    for flag in ("recovery-key", "token-file"):
+        if name == STANDARD == call.flags.get(flag):
+            raise UsageError(f"standard input cannot carry both the snapshot and -{flag}: give one of them as a file")
     with failing_on_os_error(f"Error opening snapshot file: {name}"):
-        return open(name, "rb")
+        return open_seekable(name)
 
 
 @contextmanager
-def _reporting_errors(where: Path) -> Iterator[None]:
+def _reporting_errors(where: str | Path) -> Iterator[None]:
     """Convert file and snapshot errors to `Failed`, prefixed with the path."""
     try:
         yield
@@ -416,7 +430,9 @@ COMMANDS: CommandTable = {
         max_args=1,
         text="""
 FILE appears only after the snapshot is complete, on disk and verified by a trial restore. It contains every stored
-value, so it gets mode 0600. The CAs' private keys are encrypted or left out. Token secrets are hashed or encrypted.""",
+value, so it gets mode 0600. The CAs' private keys are encrypted or left out. Token secrets are hashed or encrypted.
+
+FILE may be a pipe, or - for standard output. It then gets only the verified snapshot, or nothing if the save fails.""",
         example="rostra snapshot save backup.snap",
     ),
     "restore": Command(
@@ -435,9 +451,9 @@ value, so it gets mode 0600. The CAs' private keys are encrypted or left out. To
         http_flags="server",
         max_args=1,
         text="""
-Replaces the cluster's data atomically on all servers. A damaged file is refused, and nothing changes. If all servers
-are lost, use `rostra recover rebuild` instead. A restore at a primary also rolls back its secondaries. A secondary
-keeps what its primary owns. A full restore refuses -stale.
+Replaces the cluster's data atomically on all servers. FILE may be a pipe, or - for standard input. A damaged file is
+refused, and nothing changes. If all servers are lost, use `rostra recover rebuild` instead. A restore at a primary also
+rolls back its secondaries. A secondary keeps what its primary owns. A full restore refuses -stale.
 
 A restore needs -keep=acl or -force if it would bring back a deleted token, role or policy, or an earlier version of
 one. Under the name `consul`, it needs neither. At a primary with secondaries and at a secondary, any change of ACLs,

@@ -1,11 +1,15 @@
 """`rostra snapshot agent`: saves snapshots into a directory on a schedule, and removes the oldest ones.
 
 The next save is scheduled from the newest file, so a restart causes no extra snapshot. Failed saves are retried
-indefinitely. Files with other names are never touched.
+indefinitely. Files with other names are never touched. If the command of -after-save fails, only that command is
+retried: further snapshots would displace the older ones, just when those are not copied elsewhere.
 """
 
+import os
 import signal
+import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from rostra.cli.api import Client, path
@@ -20,6 +24,9 @@ from rostra.wire.values.address import split_host_port
 RETRY_MIN_S = 5.0
 #: The longest such delay.
 RETRY_MAX_S = 300.0
+#: The time limit of the command of -after-save, and the exit status if that command fails.
+AFTER_SAVE_S = 3600.0
+AFTER_SAVE_STATUS = 2
 
 _NAME = "rostra-%Y%m%dT%H%M%SZ.snap"
 _OURS = f"rostra-{'[0-9]' * 8}T{'[0-9]' * 6}Z.snap"
@@ -39,8 +46,8 @@ def due_in(directory: Path, interval_s: float, now_s: float) -> float:
     return max([0.0, *(at_s + interval_s - now_s for at_s in times if at_s <= now_s)])
 
 
-def save(client: Client, directory: Path, retain: int) -> None:
-    """Save a snapshot, and delete old snapshots. Raises Failed.
+def save(client: Client, directory: Path, retain: int) -> Path:
+    """Save a snapshot, delete old snapshots, and return the new file. Raises Failed.
 
     `retain` is the number of snapshots to keep, or 0 to keep all. Snapshots that are dated in the future are kept
     in addition, so that they never displace the new one.
@@ -58,6 +65,29 @@ def save(client: Client, directory: Path, retain: int) -> None:
     except (RostraError, OSError) as e:
         raise Failed(f"{file}: {e}") from None
     flush()
+    return file
+
+
+def run_after_save(command: str, file: Path) -> str:
+    """Run a shell command with the snapshot as its standard input. Return why it has failed, or ""."""
+    if not command:
+        return ""
+    environment = os.environ | {"ROSTRA_SNAPSHOT": str(file.absolute()), "ROSTRA_SNAPSHOT_NAME": file.name}
+    try:
+        with file.open("rb") as snapshot:
+            child = subprocess.Popen(["/bin/sh", "-c", command], stdin=snapshot, env=environment, process_group=0)
+        try:
+            status = child.wait(AFTER_SAVE_S)
+        except BaseException:
+            os.killpg(child.pid, signal.SIGKILL)
+            child.wait()
+            raise
+        reason = f"was stopped by signal {-status}" if status < 0 else f"exited with status {status}"
+    except subprocess.TimeoutExpired:
+        return f"{file.name} was saved, but the command of -after-save did not end within {AFTER_SAVE_S:g} s"
+    except OSError as e:
+        return f"{file.name} was saved, but the command of -after-save could not start: {e}"
+    return f"{file.name} was saved, but the command of -after-save {reason}" if status else ""
 
 
 def run(call: Call) -> int:
@@ -69,14 +99,16 @@ def run(call: Call) -> int:
         raise UsageError("-while-leading is for -interval=0: it checks the leader only once")
     if call["while-leading"] and (leader := _leader(call.client)) != call["while-leading"]:
         say(f"Skipped: the leader is {leader}, and only the leader saves")
+        _report(call, "")
         return 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         for left in directory.glob(f".{_OURS}.*"):  # partial files of a killed run
             left.unlink(missing_ok=True)
         if call["interval"]:
-            _keep_saving(call.client, directory, call["interval"], call["retain"])
-        save(call.client, directory, call["retain"])
+            _keep_saving(call, directory)
+        if problem := _hand_over(call, _reported_save(call, directory)):
+            raise Failed(f"Error: {problem}", AFTER_SAVE_STATUS)
     except KeyboardInterrupt:
         if not call["interval"]:
             raise  # the one snapshot may be missing
@@ -92,17 +124,45 @@ def _leader(client: Client) -> str:
     return split_host_port(address)[0]
 
 
-def _keep_saving(client: Client, directory: Path, interval_s: float, retain: int) -> None:
+def _keep_saving(call: Call, directory: Path) -> None:
     backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S, jitter=NO_JITTER)
     while True:
-        time.sleep(due_in(directory, interval_s, time.time()))
+        time.sleep(due_in(directory, call["interval"], time.time()))
         try:
-            save(client, directory, retain)
-            backoff.reset()
+            file = _reported_save(call, directory)
         except Failed as e:
             retry_s = backoff.next_s()
             note(f"Error saving snapshot, retrying in {retry_s:g} s: {e}")
             time.sleep(retry_s)
+            continue
+        backoff.reset()
+        while problem := _hand_over(call, file):
+            note(f"Error: {problem}")
+            if (retry_s := backoff.next_s()) >= due_in(directory, call["interval"], time.time()):
+                break
+            time.sleep(retry_s)
+        backoff.reset()
+
+
+def _reported_save(call: Call, directory: Path) -> Path:
+    try:
+        return save(call.client, directory, call["retain"])
+    except Failed as e:
+        _report(call, f"the snapshot was not saved: {e}")
+        raise
+
+
+def _hand_over(call: Call, file: Path) -> str:
+    problem = run_after_save(call["after-save"], file)
+    _report(call, problem)
+    return problem
+
+
+def _report(call: Call, error: str) -> None:
+    """Tell the agent, which shows an error as a condition. It may be down, or be Consul or an older release."""
+    result = {"Directory": os.path.abspath(call["local-path"]), "Error": error}
+    with suppress(Failed):
+        call.client.with_token(call.client.secret).put(path("agent", "backup-result"), result)  # without -datacenter
 
 
 COMMANDS = {
@@ -114,13 +174,18 @@ COMMANDS = {
             Flag("interval", "How often to save; 0 saves once and exits. Default: 1h.", "duration", 3600.0),
             Flag("retain", "How many snapshots to keep; 0 keeps all. Default: 30.", "whole", 30),
             Flag("local-path", "Directory for the snapshots. Default: the current directory.", default="."),
+            Flag("after-save", "Shell command to run after each save, such as an upload.", default=""),
             Flag("while-leading", "Save only if the server at this IP is the leader. Needs -interval=0.", default=""),
         ),
         http_flags="server",
         text="""
 Each snapshot is verified as by `snapshot save`, and is named rostra-TIME.snap. Files with other names are never
 removed. A failed save is retried unless -interval=0. If a timer on every server runs it with -interval=0
--while-leading=IP, only the leader saves, so backups continue after the loss of a host.""",
+-while-leading=IP, only the leader saves, so backups continue after the loss of a host.
+
+The command of -after-save gets the snapshot as its standard input, its path in ROSTRA_SNAPSHOT, and its file name in
+ROSTRA_SNAPSHOT_NAME. It may take an hour. If it fails, the snapshot stays, and the command is retried until the next
+snapshot is due. With -interval=0, the exit status is then 2. The agent shows each failure as a condition.""",
         example="rostra snapshot agent -local-path=/var/backups/rostra -interval=1h -retain=30",
     ),
 }

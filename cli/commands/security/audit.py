@@ -1,9 +1,9 @@
 """`rostra audit`: searches, exports and verifies the audit log."""
 
 import json
+import os
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
@@ -65,18 +65,18 @@ def _described_actors(call: Call, actors: set[str]) -> dict[str, str]:
 def _export(call: Call) -> None:
     if not call.args:
         raise Failed("Missing FILE argument: rostra audit export FILE")
-    target = Path(call.args[0])
+    from rostra.cli.streams import is_stream, output_file
+
+    target = call.args[0]
     count = -1
-    partial = target.with_name(f"{target.name}.partial")
-    try:
-        with failing_on_os_error():
-            with partial.open("wb") as file:
-                for count, line in enumerate(_lines(call, limit=0)):  # noqa: B007
-                    file.write(line + b"\n")
-            partial.rename(target)
-    finally:
-        partial.unlink(missing_ok=True)
-    say(f"{count} entries in {target}. Verify them on any host with: rostra audit verify {shell_words(target)}")
+    os.umask(umask := os.umask(0))
+    with failing_on_os_error(target), output_file(target, mode=0o666 & ~umask) as file:
+        for count, line in enumerate(_lines(call, limit=0)):  # noqa: B007
+            file.write(line + b"\n")  # a part of an export lacks the signature, so it does not verify
+    if is_stream(target):
+        note(f"{count} entries. Verify them on any host with: rostra audit verify FILE")
+    else:
+        say(f"{count} entries in {target}. Verify them on any host with: rostra audit verify {shell_words(target)}")
 
 
 def _verify(call: Call) -> int:

@@ -2,7 +2,6 @@
 
 import json
 import time
-from pathlib import Path
 
 from rostra.cli.api import ApiError, is_port, path
 from rostra.cli.command import Call, Command, Flag, unsupported
@@ -27,10 +26,11 @@ def _login(call: Call) -> None:
             secret = _with_browser(call) if is_oidc else _with_file(call)
         except ApiError as e:  # the usual hint asks for another ACL token, which a login does not use
             raise ApiError(e.code, e.text, _hint(e.text, is_oidc)) from None
-        from rostra.runtime.storage.files import write_durably
+        from rostra.cli.streams import output_file
 
-        with failing_on_os_error(f"cannot write {call['token-sink-file']}"):
-            write_durably(Path(call["token-sink-file"]), secret.encode())
+        sink = call["token-sink-file"]
+        with failing_on_os_error(f"cannot write {sink}"), output_file(sink) as file:
+            file.write(secret.encode())
 
 
 def _hint(error: str, is_oidc: bool) -> str:

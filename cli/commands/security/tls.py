@@ -168,19 +168,19 @@ def _seal(call: Call) -> None:
 
 
 def _unseal(call: Call) -> None:
-    from pathlib import Path
-
     from cryptography.exceptions import InvalidTag
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-    from rostra.runtime.storage.files import write_durably
+    from rostra.cli.streams import output_file
 
     if not call.args or not call["key"]:
         raise UsageError("give -key and the FILE to write")
     sealed = read_text(STDIN)
     try:
         key = load_pem_private_key(_pem(call["key"]), None)
-        write_durably(Path(call.args[0]), _suite().decrypt(bytes.fromhex(sealed), key, info=_SEALED))
+        secret = _suite().decrypt(bytes.fromhex(sealed), key, info=_SEALED)
+        with output_file(call.args[0]) as file:
+            file.write(secret)
     except ValueError, TypeError, InvalidTag:
         raise Failed(f"{call['key']} cannot decrypt the input: it was sealed for another node, or is damaged") from None
     except OSError as e:

@@ -2,7 +2,7 @@
 
 `RESOLVERS` has the configuration for each supported resolver. The Ansible role `rostra_dns` runs this command. Nothing
 is written until the agent has responded. If applications cannot resolve a name after the change, the resolver's
-previous configuration file is restored.
+previous configuration is restored.
 """
 
 import ipaddress
@@ -10,13 +10,14 @@ import os
 import re
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
+from rostra.cli.commands.setup import trust_anchors
 from rostra.cli.commands.troubleshooting import explain
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, note, say
@@ -148,6 +149,11 @@ class Host:
             hint = "; run it as root" if isinstance(e, PermissionError) else ""
             raise Failed(f"{place} cannot be written: {e.strerror}{hint}") from None
 
+    def write_all(self, files: Mapping[str, str | None]) -> None:
+        for file, text in files.items():
+            if self.read(file) != text:
+                self.write(file, text)
+
     def run(self, *argv: str) -> str:
         """Run a command and return its stdout. Raises Failed."""
         try:
@@ -175,14 +181,20 @@ def _setup(call: Call) -> None:
         recipe = _located(host, name) if call["root"] else _recipe(host, name, target)
         file = recipe.file
         text = target.text_for(recipe)
-        is_changed = host.read(file) != text
+        others = _other_files(host, recipe, target)
+        is_changed = any(host.read(one) != content for one, content in {file: text, **others}.items())
         if call["apply"] and call["root"]:
-            host.write(file, text)
+            host.write_all({file: text, **others})
         elif call["apply"]:
             _ask_agent(target)
             is_changed = apply(host, name, target)
-    if call.print_if_json({"Resolver": name, "File": file, "Text": text, "Changed": is_changed}):
+    if call.print_if_json({"Resolver": name, "File": file, "Text": text, "OtherFiles": others, "Changed": is_changed}):
         return
+    for other, content in others.items():
+        if not call["apply"]:
+            note(f"With DNSSEC, {name} also needs {other}, which -apply writes:", *content.splitlines(), "")
+        elif is_changed:
+            say(f"Wrote {host.root / other[1:]}")
     if not call["apply"]:
         say(block(text.rstrip()))
         note(f"-apply writes this to {file} and restarts {name}" if is_changed else f"{file} already has this content")
@@ -246,14 +258,15 @@ def _runs(host: Host, name: str) -> bool:
 
 
 def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -> bool:
-    """Configure, restart and test a resolver. Return whether anything changed. On failure, restore its file."""
+    """Configure, restart and test a resolver. Return whether anything changed. On failure, restore its files."""
     resolver = _recipe(host, name, target)
-    before = host.read(resolver.file)
-    text = target.text_for(resolver)
-    replaced = host.read(RESOLVERS[name].file) if resolver.unit else None
+    files: dict[str, str | None] = {resolver.file: target.text_for(resolver), **_other_files(host, resolver, target)}
+    if resolver.unit:
+        files[RESOLVERS[name].file] = None
+    before = {file: host.read(file) for file in files}
     if not _runs(host, name):
         raise Failed(f"{name} is not running: start it, and point /etc/resolv.conf at it")
-    if before == text and not any(map(host.misses, target.domains)):
+    if before == files and not any(map(host.misses, target.domains)):
         return False
     if name == RESOLVED and _is_resolved_bypassed(host):
         raise Failed(
@@ -261,13 +274,11 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
             " `DNSStubListener=yes` to /etc/systemd/resolved.conf.d/stub-listener.conf, restart it, and link"
             " /etc/resolv.conf to /run/systemd/resolve/stub-resolv.conf; or use dnsmasq or unbound"
         )
-    host.write(resolver.file, text)
     is_restarted = False
     try:
+        host.write_all(files)
         if resolver.check:
             host.run(*resolver.check, str(host.root / resolver.file[1:]))
-        if replaced is not None:
-            host.write(RESOLVERS[name].file, None)
         if resolver.unit:
             host.run("systemctl", "enable", resolver.unit)
         is_restarted = True
@@ -276,21 +287,25 @@ def apply(host: Host, name: str, target: Target, *, within_s: float = PROOF_S) -
             host.run("systemctl", "start", resolver.unit)  # waits for it, and reports its failure
         _prove(host, name, target.domains, time.monotonic() + within_s)
     except BaseException as first:
-        if resolver.unit and before is None:
+        if resolver.unit and before[resolver.file] is None:
             with suppress(Failed):  # enabling it may be what has failed
                 host.run("systemctl", "disable", "--now", resolver.unit)
-        host.write(resolver.file, before)
-        if replaced is not None:
-            host.write(RESOLVERS[name].file, replaced)
+        host.write_all(before)
         try:
             if resolver.unit:
                 host.run("systemctl", "daemon-reload")
-            if is_restarted and before != text:
+            if is_restarted and before != files:
                 host.run("systemctl", "restart", name)
         except Failed as e:
             raise Failed(f"{first} Its file was restored, but {name} may be down now ({e})".lstrip()) from None
         raise
     return True
+
+
+def _other_files(host: Host, resolver: Resolver, target: Target) -> dict[str, str]:
+    """Return the further files that a recipe needs. The others turn DNSSEC off for the domains by themselves."""
+    is_global = resolver is RESOLVERS[RESOLVED]
+    return {trust_anchors.FILE: trust_anchors.anchors_for(host.root, target.domains)} if is_global else {}
 
 
 def _is_resolved_bypassed(host: Host) -> bool:
@@ -360,7 +375,7 @@ COMMANDS = {
             ),
         ),
         http_flags="agent",
-        text="Without -apply, only prints the file. To undo the setup, delete the file and restart the resolver.",
+        text="Without -apply, only prints the files. To undo the setup, delete them and restart the resolver.",
         example="rostra dns setup -apply",
     ),
 }

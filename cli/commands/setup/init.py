@@ -142,7 +142,7 @@ def _bootstrap_cluster(call: Call, file: Path, data_dir: Path, node: str) -> int
     agent = _spawn(file, log)
     try:
         management, own, join_token = _first_tokens(call, client, agent, node, has_encrypt=has_encrypt)
-        create_key(client.with_token(management), key_file)
+        create_key(client.with_token(management), str(key_file))
         if call["management-token-file"]:
             _save_secret(Path(call["management-token-file"]), management)
     except BaseException as e:

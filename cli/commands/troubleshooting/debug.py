@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import tarfile
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -13,9 +14,10 @@ from pathlib import Path
 
 from rostra.cli.api import path
 from rostra.cli.command import Call, Command, Flag
-from rostra.cli.errors import Failed, UsageError
+from rostra.cli.errors import Failed, UsageError, failing_on_os_error
 from rostra.cli.output import note, say
 from rostra.cli.stop_signals import unwinding_on_stop
+from rostra.cli.streams import is_stream, output_file, teller
 
 #: Size limit of the captured log.
 LOG_BYTES_MAX = 64 << 20
@@ -26,14 +28,38 @@ _DURATION_MAX_S = 24 * 3600
 
 
 def _debug(call: Call) -> int:
-    directory = Path(call["output"] or time.strftime("rostra-debug-%Y%m%dT%H%M%SZ", time.gmtime()))
+    dated = time.strftime("rostra-debug-%Y%m%dT%H%M%SZ", time.gmtime())
+    output = call["output"] or dated
+    if is_stream(output):
+        with (
+            unwinding_on_stop(),
+            failing_on_os_error(output),
+            output_file(output, is_binary=True) as stream,
+            tempfile.TemporaryDirectory() as parent,
+        ):
+            missing = _collect(call, Path(parent, dated), note)
+            with tarfile.open(fileobj=stream, mode="w|gz") as tar:
+                tar.add(Path(parent, dated), dated)
+    else:
+        directory = Path(output)
+        archive = Path(f"{directory}.tar.gz")
+        if call["archive"] and os.path.lexists(archive):
+            raise Failed(f"{archive} already exists; choose another name with -output")
+        missing = _collect(call, directory, say)
+        if call["archive"]:
+            _archive(directory, archive)
+        output = archive if call["archive"] else directory
+    values = "all KV keys and values" if call["state"] else "no KV values"
+    teller(str(output))(f"Saved to {output}: it contains {values}, and no unencrypted cluster secrets")
+    return 1 if missing else 0
+
+
+def _collect(call: Call, directory: Path, tell: Callable[[str], None]) -> int:
+    """Create the directory with its files. Return how many of them are incomplete."""
     seconds = _duration(call)
     targets = _targets(call)
     client = call.client
     missing = 0
-    archive = Path(f"{directory}.tar.gz")
-    if call["archive"] and os.path.lexists(archive):
-        raise Failed(f"{archive} already exists; choose another name with -output")
     client.get(path("agent", "self"))  # fail before creating the directory
     try:
         directory.mkdir(mode=0o700)
@@ -71,19 +97,14 @@ def _debug(call: Call) -> int:
         samples = pool.submit(_sample_metrics, call, keep, interval_s, until, stopped) if interval_s else None
         try:
             if "logs" in targets:
-                say(f"Following the log for {seconds:g} s")
+                tell(f"Following the log for {seconds:g} s")
                 log = client.follow(path("agent", "monitor"), {"loglevel": "debug"}, until=until)
                 keep("agent.log", _at_most(LOG_BYTES_MAX, log))
             if samples:
                 samples.result()
         finally:
             stopped.set()
-    if call["archive"]:
-        _archive(directory, archive)
-    values = "all KV keys and values" if call["state"] else "no KV values"
-    saved = archive if call["archive"] else directory
-    say(f"Saved to {saved}: it contains {values}, and no unencrypted cluster secrets")
-    return 1 if missing else 0
+    return missing
 
 
 def _duration(call: Call) -> float:
@@ -144,7 +165,7 @@ COMMANDS = {
         "Collect an agent's state, metrics and logs in a directory, for a bug report",
         _debug,
         (
-            Flag("output", "Directory to create. Default: rostra-debug-TIMESTAMP."),
+            Flag("output", "Directory to create, or - for an archive on stdout. Default: rostra-debug-TIMESTAMP."),
             Flag("state", "Also save a snapshot of the cluster's state. It contains all KV keys and values.", "switch"),
             Flag("seconds", "How many seconds to record the log.", "whole", 10),
             Flag("duration", "How long to record the log, such as 2m. At most 24h. Overrides -seconds.", "duration"),

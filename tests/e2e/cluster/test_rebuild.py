@@ -107,7 +107,7 @@ def test_a_lost_cluster_is_rebuilt_and_its_clients_reconnect(processes: Processe
         lose(host, agent)
 
     other = RecoveryKey.generate("another-cluster")
-    other.write(tmp_path / "other.key")
+    (tmp_path / "other.key").write_bytes(other.line())
     refused = rebuild(s1, tmp_path / "other.key", snapshot)
     found = json.loads(said(s1, "snapshot", "verify", f"-recovery-key={key}", "-format=json", str(snapshot)))
     assert refused.status == 1

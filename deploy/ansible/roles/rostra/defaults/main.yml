@@ -142,6 +142,7 @@ rostra_lost: []
 rostra_backup_dir: /var/backups/rostra
 rostra_backup_retain: null # unset: as many as the host's timer keeps, or else 30
 rostra_backup_on_calendar: hourly
+rostra_backup_command: "" # a shell command that the timer runs after each save, such as an upload
 rostra_backup_token_file: /etc/rostra/backup-token
 # For backup.yml: a directory on the controller to copy the snapshot to.
 rostra_backup_fetch_to: ""

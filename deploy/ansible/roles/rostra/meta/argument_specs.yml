@@ -174,6 +174,9 @@ argument_specs:
       rostra_backup_on_calendar:
         type: str
         description: Backup schedule, in the format of systemd's OnCalendar.
+      rostra_backup_command:
+        type: str
+        description: Shell command that the backup timer runs after each save, with the snapshot as its standard input.
       rostra_backup_token_file:
         type: path
         description: File that holds the backup timer's token.

@@ -3,4 +3,4 @@
 rostra_dns_files:
   dnsmasq: [/etc/dnsmasq.d/rostra.conf]
   unbound: [/etc/unbound/unbound.conf.d/rostra.conf, /etc/unbound/conf.d/rostra.conf]
-  systemd-resolved: [/etc/systemd/resolved.conf.d/rostra.conf]
+  systemd-resolved: [/etc/systemd/resolved.conf.d/rostra.conf, /etc/dnssec-trust-anchors.d/rostra.negative]

@@ -117,7 +117,7 @@ def site(tmp_path: Path, rostra_cli: Any) -> Iterator[Site]:
         private = {**whole.own_rows, "token-keys": whole.rows["token-keys"]}
         found = Site(tmp_path, asyncio.run(with_recovery_data(sealed(whole, ()), private)), rostra_cli)
         found.save()
-        KEY.write(tmp_path / "recovery.key")
+        (tmp_path / "recovery.key").write_bytes(KEY.line())
         yield found
 
 
@@ -157,7 +157,7 @@ def test_a_snapshot_reveals_no_key_without_the_recovery_key(site: Site) -> None:
 def test_a_wrong_key_is_refused_with_the_cluster_of_each(site: Site, cluster: str) -> None:
     (site.directory / "recovery.key").unlink()
     other = RecoveryKey.generate(cluster)
-    other.write(site.directory / "recovery.key")
+    (site.directory / "recovery.key").write_bytes(other.line())
     reason = f"belongs to cluster {CLUSTER} and needs key {KEY.id}, but key {other.id} belongs to cluster {cluster}"
     assert reason in site.refusal()
     assert reason in site.run("snapshot", "verify").err

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from rostra.cli.commands.setup import trust_anchors
 from rostra.cli.commands.setup.dns import RESOLVED, RESOLVED_LINK, RESOLVERS, Host, Target, apply, choose
 from rostra.cli.errors import Failed
 
@@ -194,6 +195,27 @@ def test_resolved_gets_a_link_once_it_has_other_global_servers(tmp_path: Path) -
     assert "resolvectl domain rostra-dns ~consul" in str(host.read(RESOLVED_LINK.file))
     assert host.read(file) is None
     assert not apply(host, RESOLVED, TARGET)
+
+
+@pytest.mark.parametrize(
+    ("own", "exempt", "validated"),
+    [
+        ({}, {"lan", "corp", "10.in-addr.arpa"}, set()),
+        ({"usr/lib/dnssec-trust-anchors.d/a.negative": "; only a comment\n"}, {"lan"}, set()),
+        ({"etc/dnssec-trust-anchors.d/a.positive": "corp. IN DS 1 8 2 00\n"}, {"lan"}, {"corp"}),
+        ({"run/dnssec-trust-anchors.d/a.negative": "office\n"}, set(), {"lan", "corp"}),
+    ],
+)
+def test_dnssec_is_turned_off_only_for_the_agents_domains(tmp_path, own, exempt, validated):
+    host = Booted(tmp_path, RESOLVED)
+    host.write_all({f"/{file}": text for file, text in own.items()})
+    target = TARGET._replace(domains=["consul", "inner.example"])
+
+    assert [apply(host, RESOLVED, target) for _ in range(2)] == [True, False]
+
+    anchors = set(host.read(trust_anchors.FILE).splitlines())
+    assert anchors >= {*target.domains, *exempt}
+    assert not anchors & validated
 
 
 def test_the_role_removes_the_files_that_the_command_writes() -> None:
