@@ -30,6 +30,7 @@ _HCL_TOKEN = re.compile(
     re.VERBOSE,
 )
 _HCL_SPACE = re.compile(r"(?:[ \t\r\n\ufeff]++|#[^\n]*+|//[^\n]*+|/\*.*?\*/)*+", re.DOTALL)
+_IN_STRING = re.compile(r'\\.|\$\{|[}"\n]', re.DOTALL)
 
 _JSON_TOKEN = re.compile(
     r"""(?P<name>true|false|null)\b
@@ -305,22 +306,17 @@ class _Hcl(_Scanner):
     def interpolated(self, start: int) -> str:
         """Scan a string token that contains `${…}`, inside which quotes and newlines do not end the string."""
         depth = 0
-        at = start + 1
-        while at < len(self.text):
-            c = self.text[at]
-            if c == "\\":
-                at += 1
-            elif self.text.startswith("${", at):
-                depth = depth + 1
-                at = at + 1
-            elif c == "}" and depth:
+        for found in _IN_STRING.finditer(self.text, start + 1):
+            mark = found[0]
+            if mark == "${":
+                depth += 1
+            elif mark == "}" and depth:
                 depth -= 1
-            elif c == '"' and not depth:
-                self.position = at + 1
-                return self.text[start : at + 1]
-            elif c == "\n" and not depth:
+            elif mark == '"' and not depth:
+                self.position = found.end()
+                return self.text[start : self.position]
+            elif mark == "\n" and not depth:
                 break
-            at += 1
         raise self.fail(start, "string not closed: '\"' is missing at the end of the line")
 
     def items(self, closing: str, depth: int, opened_at: int = 0) -> dict[str, object]:

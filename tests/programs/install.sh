@@ -59,12 +59,14 @@ pip_install "$prefix/python" $receivers/requirements.txt
 # The OpenAPI validator, client generator and fuzzer. They bring rich, which structlog would import in every agent.
 pip_install "$prefix/openapi" tests/programs/openapi-requirements.txt
 
-# oidc-provider, statsd and Express.
-if ! cmp -s $receivers/package-lock.json $receivers/node_modules/.installed; then
-    if command -v npm >/dev/null; then
-        npm ci --prefix $receivers --omit=optional --ignore-scripts --silent --no-audit --no-fund
-        cp $receivers/package-lock.json $receivers/node_modules/.installed
+# oidc-provider, statsd and Express; TypeScript and its OpenAPI client.
+for directory in $receivers tests/programs/typescript; do
+    if cmp -s "$directory/package-lock.json" "$directory/node_modules/.installed"; then
+        continue
+    elif command -v npm >/dev/null; then
+        npm ci --prefix "$directory" --omit=optional --ignore-scripts --silent --no-audit --no-fund
+        cp "$directory/package-lock.json" "$directory/node_modules/.installed"
     else
-        echo "npm is not on the PATH: the tests with oidc-provider, statsd and Express will skip" >&2
+        echo "npm is not on the PATH: the tests that need the packages of $directory will skip" >&2
     fi
-fi
+done

@@ -15,6 +15,7 @@ from tests.programs.site import PREFIX, Site, needs
 from tests.support.processes import REPO, eventually, processes, run
 
 TOOLS = PREFIX / "openapi/bin"
+TYPESCRIPT = REPO / "tests/programs/typescript"
 PAGE = (REPO / "docs/reference/openapi.md").read_text()
 #: These end the agent, or take away the token or the server that the other requests need.
 DISRUPTIVE = (
@@ -58,6 +59,39 @@ def test_program_of_the_manual_works_with_the_generated_client(site):
     assert done.out == "web is passing\nweb is critical\nholding the lock\n"
     assert site.api.get("kv/web/leader")[0]["LockIndex"] == 1
     assert site.api.get("connect/intentions/check?source=web&destination=db")["Allowed"]
+
+
+@needs(TYPESCRIPT / "node_modules/.installed")
+def test_program_of_the_manual_passes_strict_typescript_and_writes_back_what_it_read(site):
+    policy = site.api.put("acl/policy", {"Name": "deploy", "Rules": 'operator = "read"'})
+    links = {"Policies": [{"ID": policy["ID"]}], "ServiceIdentities": [{"ServiceName": "web"}], "ExpirationTTL": "1h"}
+    token = site.api.put("acl/token", {"Description": "ci", **links})
+    site.api.put("connect/intentions/exact?source=web&destination=db", {"Action": "deny", "Meta": {"team": "a"}})
+    site.write("rostra.json", site.rostra("openapi").out)
+    site.write("package.json", '{"type": "module"}')
+    (site.directory / "node_modules").symlink_to(TYPESCRIPT / "node_modules")
+    (source,) = blocks("ts")
+    assert not re.search(r"\bas\b|\bany\b|@ts-|\w![.,)]", source)
+    site.write("example.ts", source)
+    env = {"CONSUL_HTTP_ADDR": site.agent.api.address, "CONSUL_HTTP_TOKEN": site.management_token}
+
+    for command in (
+        blocks("sh")[1].splitlines()[-1].replace("npx ", "node_modules/.bin/"),
+        "node_modules/.bin/tsc --strict --noEmit --module nodenext --target esnext --types node example.ts",
+        "node example.ts",
+    ):
+        done = run(command.split(), env=site.processes.env | env, cwd=site.directory, timeout_s=300)
+        assert done.status == 0, done.out + done.err
+
+    assert done.out == "consul\n"
+    assert site.api.get(f"acl/policy/{policy['ID']}")["Rules"].startswith('operator = "read"\nkey_prefix')
+    written = site.api.get(f"acl/token/{token['AccessorID']}")
+    assert written["Description"] == "ci (reviewed)"
+    for name in ("Policies", "ServiceIdentities", "ExpirationTime"):
+        assert written[name] == token[name]
+    intention = site.api.get("connect/intentions/exact?source=web&destination=db")
+    assert (intention["Action"], intention["Meta"]) == ("deny", {"team": "a", "reviewed": "yes"})
+    assert site.api.get("kv/app/owner")[0]["Value"] == "bWU="
 
 
 def fuzz(site: Site, token: str, *options: str, is_addressed: bool) -> None:

@@ -7,15 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.programs.applications.paths import Paths
-from tests.programs.applications.servers import LOOPBACK, Server
+from tests.programs.applications.servers import Server
 from tests.programs.isolation import isolated_network
+from tests.programs.s3_server import PREFIX, SECRET, start_s3
 from tests.programs.site import WAIT_S, needs
 from tests.support.mesh_entries import intentions, permission
-from tests.support.processes import REPO, eventually, free_port, processes, run
+from tests.support.processes import eventually, processes, run
 from tests.support.traffic import At, ask, needs_envoy, write
 
-#: Where install.sh puts the server and the client.
-PREFIX = REPO / ".peers" / "s3"
 CLIENT = Path(__file__).with_name("object_store") / "client.py"
 pytestmark = [
     pytest.mark.programs,
@@ -25,13 +24,8 @@ pytestmark = [
 ]
 
 PATHS = ("sidecars", "api", "ingress", "terminating")
-SECRET = "secret-of-the-test"
 DOTTED = ("d/./rel.txt", "d/a/./b", "d/a/../b")
 KEYS = ("plain", *DOTTED, "a//b", "a/..;x/b", "a\\b", "100%25 +~{x}|é?#", "a%2Fb")
-IDENTITIES = [
-    {"name": "tester", "credentials": [{"accessKey": "tester", "secretKey": SECRET}], "actions": ["Admin"]},
-    {"name": "anonymous", "actions": ["List"]},
-]
 
 
 def outcomes(at: At, *keys: str, secret: str = SECRET) -> dict[str, str]:
@@ -46,16 +40,7 @@ def outcomes(at: At, *keys: str, secret: str = SECRET) -> dict[str, str]:
 @pytest.fixture(scope="module")
 def paths() -> Iterator[Paths]:
     with isolated_network(), processes() as started:
-        directory = started.directory
-        (directory / "s3.json").write_text(json.dumps({"identities": IDENTITIES}))
-        parts = ("master", "volume", "filer", "s3")
-        ports = {f"{part}.port{end}": free_port(LOOPBACK) for part in parts for end in ("", ".grpc")}
-        flags = ports | {"ip": LOOPBACK, "dir": ".", "s3.config": "s3.json", "s3.port.iceberg": 0}
-        flags |= {"filer.localSocket": "filer.sock", "s3.localSocket": "s3.sock", "master.volumeSizeLimitMB": 8}
-        argv = [PREFIX / "bin/weed", "server", "-s3", *(f"-{name}={value}" for name, value in flags.items())]
-        process = started.start(argv, env={"HOME": str(directory)}, cwd=directory)
-        at = LOOPBACK, ports["s3.port"]
-        eventually("SeaweedFS responds", lambda: ask(at).status == 200, 2 * WAIT_S, 0.1)
+        at, process = start_s3(started)
         assert outcomes(at, "") == {"": "created"}
         eventually("SeaweedFS stores", lambda: outcomes(at, "plain") == {"plain": "stored"}, WAIT_S)
         yield Paths(started, [Server("s3", at[1], {"Protocol": "http"}, process)], PATHS)

@@ -72,7 +72,9 @@ def _types_at(schema: Json, path: str) -> set[str]:
         return set()
     if "properties" in schema:
         return _types_at(schema["properties"][name], rest) if name in schema["properties"] else set()
-    values = schema.get("additionalProperties", {})
+    values = schema.get("additionalProperties", True)
+    if values is True:
+        return {"any"}
     return _types_at(values, rest) or (_types_at(schema, rest) if rest.startswith(".") else set())  # keys may have dots
 
 

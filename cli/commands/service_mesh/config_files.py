@@ -2,6 +2,8 @@
 
 import difflib
 import hashlib
+import json
+from contextlib import suppress
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
@@ -15,9 +17,11 @@ from rostra.mesh.entries import INTENTIONS, KINDS, EntryKey, kind_named, schema,
 from rostra.mesh.fields import Json
 from rostra.mesh.graph import contradictions_among
 from rostra.mesh.lint import entry_warnings
-from rostra.wire.errors import BadRequest
+from rostra.wire.errors import BadRequest, RostraError
 
 DIFFERS = 2  # exit status
+#: A smaller change cannot reach a limit, so it need not import their slow modules.
+_SURELY_FITS_BYTES = 8 << 10
 
 
 def _write(call: Call) -> None:
@@ -52,7 +56,7 @@ def _diff(call: Call) -> int:
 
 
 def _apply(call: Call) -> None:
-    changes, left_undone = _changes(call)
+    changes, left_undone = _changes(call, will_apply=True)
     try:
         if changes["CAS"]:
             apply_changes(call, changes)
@@ -72,7 +76,7 @@ def apply_changes(call: Call, changes: Json, *, failure: str = "Error applying t
     warn(*response["Warnings"])
 
 
-def _changes(call: Call) -> tuple[Json, list[str]]:
+def _changes(call: Call, *, will_apply: bool = False) -> tuple[Json, list[str]]:
     """Print the diff between the files and the cluster.
 
     Return the request body that applies it, and a message for each change that it leaves out.
@@ -99,12 +103,36 @@ def _changes(call: Call) -> tuple[Json, list[str]]:
             diffs.append({"Kind": key[0], "Name": key[1], "Action": _action(old, new), "Diff": lines})
             if key[0] == INTENTIONS:
                 diffs[-1] |= {"Entry": show(after[key]) if new else None, "Kept": outcome.kept.get(key, [])}
+    if too_large := _size_problem(changes):
+        if will_apply:
+            raise Failed(f"Nothing was changed: {too_large}")
+        warn(f"`config apply` would refuse these changes: {too_large}")
     if not call.print_if_json(diffs):
         say(*([diff_line(line) for diff in diffs for line in diff["Diff"]] or ["No changes"]))
     changed = [(diff["Kind"], diff["Name"]) for diff in diffs if diff["Kind"] == INTENTIONS]
     with failing("Error reading the owners of intentions"):
         warn_of_marked_sources(call.client, {key[1]: after.get(key) for key in changed})
     return changes, outcome.left_undone
+
+
+def _size_problem(changes: Json) -> str:
+    """Return why the agent or the servers would refuse this body of `/v1/config/apply` for its size, or ""."""
+    body = json.dumps(changes).encode()
+    if len(body) <= _SURELY_FITS_BYTES:
+        return ""
+    from rostra.agent.http.routing import BODY_BYTES_MAX, JSON_CONTAINERS_MAX, load_json
+    from rostra.wire.bounds import ITEMS_MAX, check_arguments
+
+    with suppress(RostraError):
+        if len(body) <= BODY_BYTES_MAX:
+            load_json(body)
+            check_arguments({name: tuple(part) if type(part) is list else part for name, part in changes.items()})
+            return ""
+    return (
+        f"the {len(changes['CAS'])} changed entries exceed the limit of one transaction: {BODY_BYTES_MAX >> 10} KiB,"
+        f" {JSON_CONTAINERS_MAX} objects and lists, and {ITEMS_MAX} values. Apply a few hundred files at a time, with"
+        " the same -owner and without -prune. Unchanged entries do not count, so the whole directory then works too"
+    )
 
 
 def _action(old: list[str], new: list[str]) -> str:

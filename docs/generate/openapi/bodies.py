@@ -10,6 +10,7 @@ from docs.generate.openapi.schemas import (
     INTEGER,
     OBJECT,
     STRING,
+    UNSIGNED_64,
     Json,
     Schemas,
     array_of,
@@ -50,6 +51,36 @@ STATUSES_WITH_BODY = {
 }
 #: These routes respond with JSON or with nothing. They declare no body, because a client would fail on an empty one.
 OPTIONAL_BODY = {"PUT /v1/snapshot"}
+#: The 404 of these routes has no body, as in Consul.
+EMPTY_404 = {"GET /v1/coordinate/node/{node}", "GET /v1/kv/{key}", "GET /v1/link/{name}"}
+#: By the name of a response's schema. The agent's own services and checks have no indexes.
+_ALWAYS_PRESENT = {
+    "CatalogService": "ID Node Address Datacenter TaggedAddresses NodeMeta ServiceKind ServiceID ServiceName"
+    " ServiceTags ServiceAddress ServiceWeights ServiceMeta ServicePort ServiceEnableTagOverride CreateIndex"
+    " ModifyIndex",
+    "Check": "Node CheckID Name Status Notes Output ServiceID ServiceName ServiceTags Type",
+    "Created": "ID",
+    "ExpandedToken": "AccessorID Description Local CreateTime Hash CreateIndex ModifyIndex",
+    "Instance": "Node Service Checks",
+    "Intention": "ID Description SourceNS SourceName DestinationNS DestinationName SourceType Action Precedence"
+    " CreateIndex ModifyIndex",
+    "IntentionCheck": "Allowed",
+    "KeyValue": "Key Value Flags LockIndex CreateIndex ModifyIndex",
+    "LeafCertificate": "SerialNumber CertPEM PrivateKeyPEM Service ServiceURI ValidAfter ValidBefore",
+    "ListedPolicy": "ID Name Description Datacenters Hash CreateIndex ModifyIndex",
+    "LocalHealth": "AggregatedStatus Service Checks",
+    "Member": "Name Addr Port Status Tags",
+    "Node": "ID Node Address Datacenter TaggedAddresses Meta CreateIndex ModifyIndex",
+    "NodeServices": "Node Services",
+    "Policy": "ID Name Description Rules Hash CreateIndex ModifyIndex",
+    "QueryResult": "Service Nodes DNS Datacenter Failovers",
+    "Role": "ID Name Description Hash CreateIndex ModifyIndex",
+    "Service": "ID Service Tags Address Meta Port Weights EnableTagOverride",
+    "Session": "ID Name Node LockDelay Behavior TTL NodeChecks ServiceChecks CreateIndex ModifyIndex",
+    "Token": "AccessorID Description Local CreateTime Hash CreateIndex ModifyIndex",
+    "TransactionError": "OpIndex What",
+    "TransactionOutcome": "Results Errors",
+}
 _INDEXES = each(INTEGER, "CreateIndex ModifyIndex")
 _STRINGS = array_of(STRING)
 _BASE64 = STRING | {"contentEncoding": "base64"}
@@ -70,6 +101,8 @@ def requests(schemas: Schemas) -> dict[str, tuple[str, Json]]:
     service = schemas.of_table(prepared_query._SERVICE)
     service["properties"]["Failover"] = schemas.of_table(prepared_query._FAILOVER, "QueryFailover")
     schemas.named["PreparedQuery"]["properties"]["Service"] = schemas.name("QueryService", service)
+    operation = schemas.of_table(txn._OPERATION, "TransactionOperation")
+    schemas.named["TransactionOperation"]["properties"]["KV"]["properties"]["Flags"] = UNSIGNED_64
     return {
         **each_route((JSON, query), "POST query, PUT query/{query}"),
         **each_route((BYTES, BINARY), "PUT kv/{key}, PUT event/fire/{name}, PUT snapshot, PUT snapshot/preview"),
@@ -77,7 +110,7 @@ def requests(schemas: Schemas) -> dict[str, tuple[str, Json]]:
         **each_route((JSON, draft), "POST connect/intentions/explain, POST connect/intentions/lint"),
         **each_route((JSON, overrides), "POST discovery-chain/{service}"),
         **each_route((JSON, changes), "PUT config/apply, POST connect/flows/simulate"),
-        **each_route((JSON, array_of(schemas.of_table(txn._OPERATION, "TransactionOperation"))), "PUT txn"),
+        **each_route((JSON, array_of(operation)), "PUT txn"),
         **each_route((JSON, array_of(question)), "POST internal/acl/authorize"),
         **each_route((JSON, authority), "PUT connect/ca/configuration"),
         **each_route((JSON, OBJECT), "PUT agent/connect/flows/{id}, PUT agent/migration/{step}"),
@@ -99,7 +132,10 @@ def config_entries(schemas: Schemas) -> Json:
 
 def responses(schemas: Schemas) -> dict[str, Json]:
     """Return the schemas of successful JSON responses, by route."""
-    return _catalog(schemas) | _key_value(schemas) | _acl(schemas) | _mesh(schemas)
+    found = _catalog(schemas) | _key_value(schemas) | _acl(schemas) | _mesh(schemas)
+    for name, fields in _ALWAYS_PRESENT.items():
+        schemas.require(name, fields)
+    return found
 
 
 def explanation(schemas: Schemas) -> Json:
@@ -163,7 +199,7 @@ def _catalog(schemas: Schemas) -> dict[str, Json]:
 
 
 def _key_value(schemas: Schemas) -> dict[str, Json]:
-    numbers = each(INTEGER, "Flags LockIndex") | _INDEXES
+    numbers = {"Flags": UNSIGNED_64, "LockIndex": INTEGER} | _INDEXES
     pair = schemas.object("KeyValue", each(STRING, "Key Session"), {"Value": nullable(_BASE64)}, numbers)
     holds = each(nullable(OBJECT), "Holder LastHold")
     lock = schemas.object(
@@ -196,14 +232,18 @@ def _key_value(schemas: Schemas) -> dict[str, Json]:
 def _acl(schemas: Schemas) -> dict[str, Json]:
     shown = each(STRING, "Hash") | _INDEXES
     policy = schemas.object("Policy", schemas.properties(policies._POLICY), shown)
+    without_rules = {name: one for name, one in schemas.properties(policies._POLICY).items() if name != "Rules"}
+    listed_policy = schemas.object("ListedPolicy", without_rules, shown)
     role = schemas.object("Role", schemas.properties(roles._ROLE), shown)
     token = schemas.object("Token", schemas.properties(tokens._TOKEN), shown, each(STRING, "CreateTime AuthMethod"))
+    expanded = {"ExpandedPolicies": nullable(array_of(OBJECT)), "ExpandedRoles": nullable(array_of(OBJECT))}
     return {
         **each_route(token, "GET acl/token/self, PUT acl/token, PUT acl/token/{id}, POST acl/login"),
         **each_route(policy, "GET acl/policy/{id}, GET acl/policy/name/{name}, PUT acl/policy, PUT acl/policy/{id}"),
         **each_route(role, "GET acl/role/{id}, GET acl/role/name/{name}, PUT acl/role, PUT acl/role/{id}"),
+        "GET /v1/acl/token/{id}": schemas.object("ExpandedToken", schemas.named["Token"]["properties"], expanded),
         "GET /v1/acl/tokens": array_of(token),
-        "GET /v1/acl/policies": array_of(policy),
+        "GET /v1/acl/policies": array_of(listed_policy),
         "GET /v1/acl/roles": array_of(role),
     }
 

@@ -43,7 +43,6 @@ _LINK = re.compile(r"\[([^][\"]+)\]\(([\w./-]*)(#[\w-]+)?\)")
 _OF_ALL = (400, 403, 404, 429, 500, 503)
 _OF_WRITES = (408, 409, 413)
 _OF_HISTORY = re.compile(r"/v1/rostra/(history|purge|rollback|undo)/")
-_MAY_BE_EMPTY = (301, 404)
 _TEXT = {bodies.TEXT: {"schema": STRING}}
 _ERROR_HEADERS = {301: ("Location",), 429: ("Retry-After", "X-Rostra-Outcome")}
 
@@ -62,6 +61,7 @@ class Description:
         self._requests = bodies.requests(self._schemas)
         self._responses = bodies.responses(self._schemas)
         unknown = {*self._requests, *self._responses, *bodies.MEDIA_TYPES, *bodies.STATUSES_WITH_BODY} - self._names
+        unknown |= bodies.EMPTY_404 - self._names
         unknown |= {*parameters.TYPES_AT, *parameters.REQUIRED_AT} - {route.path for route in routes}
         assert not unknown, f"these routes do not exist: {unknown}"
         self._parameters: Json = {}
@@ -159,6 +159,8 @@ class Description:
         statuses.update((410,) if _OF_HISTORY.match(route.path) else ())
         statuses.update((401,) if "/acl/" in route.path else ())
         responses = {status: {"$ref": f"#/components/responses/Status{status}"} for status in statuses}
+        if name in bodies.EMPTY_404:
+            responses[404] = {"description": "It does not exist. The body is empty."}
         for status, meaning in bodies.STATUSES_WITH_BODY.get(name, {}).items():
             description = f"{meaning} Or, as plain text: {parameters.STATUSES[status]}"
             responses[status] = success | {"description": description, "content": content | _TEXT}
@@ -200,7 +202,7 @@ def _references(headers: Iterable[str]) -> Json:
 def _error(status: int) -> Json:
     headers = _references(_ERROR_HEADERS.get(status, ("X-Rostra-Outcome",)))
     error = {"description": parameters.STATUSES[status], "headers": headers}
-    return error if status in _MAY_BE_EMPTY else error | {"content": _TEXT}
+    return error if status == 301 else error | {"content": _TEXT}
 
 
 def generated() -> str:

@@ -3,7 +3,7 @@
 The meanings of query parameters are `MEANINGS` in `docs/generate/api_page.py`.
 """
 
-from docs.generate.openapi.schemas import BOOLEAN, DURATION, STRING, UNSIGNED, Json, array_of, each
+from docs.generate.openapi.schemas import BOOLEAN, DURATION, STRING, UNSIGNED, UNSIGNED_64, Json, array_of, each
 from rostra.wire.conventions.serving import MESH_SELECTIONS
 
 #: A switch that is turned off by omitting it. Reads ignore its value, as in Consul.
@@ -25,7 +25,8 @@ TYPES = {
         "check-revocations connect create-token denied details draining enable expanded explain global live local"
         " local-only passing pem replace-existing-checks report",
     ),
-    **each(UNSIGNED, "cas days flags index limit relay-factor size-mib version versions"),
+    "flags": UNSIGNED_64,
+    **each(UNSIGNED, "cas days index limit relay-factor size-mib version versions"),
     **each(DURATION | {"pattern": r"^([0-9]+(\.[0-9]+)?(ns|us|ms|s|m|h))+$"}, "max_stale wait"),
     **each(array_of(STRING), "node-meta tag"),
     **each(

@@ -4,7 +4,7 @@ from typing import Any
 
 from rostra.agent.definitions import schema as definitions
 from rostra.agent.definitions import types
-from rostra.mesh.fields import Many, MapOf, Table, Type
+from rostra.mesh.fields import Field, Many, MapOf, Table, Type
 from rostra.runtime.parsing.filter import ByName, Each, Fields, Kind
 
 Json = dict[str, Any]
@@ -14,7 +14,9 @@ STRING = {"type": "string"}
 BOOLEAN = {"type": "boolean"}
 INTEGER = {"type": "integer", "format": "int64"}
 UNSIGNED = INTEGER | {"minimum": 0}
-OBJECT = {"type": "object"}
+UNSIGNED_64 = UNSIGNED | {"format": "uint64"}
+#: TypeScript takes an object without `additionalProperties` for an empty one.
+OBJECT = {"type": "object", "additionalProperties": True}
 DURATION = {"type": "string", "format": "go-duration", "examples": ["30s"]}
 BINARY = {"type": "string", "format": "binary"}
 
@@ -45,6 +47,7 @@ _SCALARS = {
     types.SWITCH.expects: BOOLEAN,
     types.DURATION.expects: DURATION | {"type": ["string", "integer"]},
     types.TEXTS.expects: array_of(STRING),
+    types.HTTP_STATUSES.expects: array_of(INTEGER),
     types.TEXT_MAP.expects: map_of(STRING),
     types.HEADER.expects: map_of(array_of(STRING)),
     types.MAP.expects: OBJECT,
@@ -79,7 +82,7 @@ class Schemas:
         properties = {}
         for field in table.fields:
             described = {"description": field.help} if field.help else {}
-            properties[field.api or field.name] = self._of_type(field.type) | described
+            properties[field.api or field.name] = self._of_member(field) | described
         schema: Json = {"type": "object", "properties": properties}
         if table.required:
             schema["required"] = [field.name for field in table.required]
@@ -88,6 +91,12 @@ class Schemas:
         if name := _NAMES.get(table) or name or camel_case(table.title):
             schema = self._references[table] = self.name(name, schema)
         return schema
+
+    def _of_member(self, field: Field) -> Json:
+        """Describe a field of a request. Lists and maps of the HTTP API may be null, as they are in its responses."""
+        schema = self._of_type(field.type)
+        is_collection = schema.get("type") == "array" or bool(schema.get("additionalProperties"))
+        return nullable(schema) if field.api and is_collection else schema
 
     def _of_type(self, kind: Type) -> Json:
         if isinstance(kind, types.Scalar):
@@ -127,9 +136,13 @@ class Schemas:
         return self.name(name, {"type": "object", "properties": {k: v for some in properties for k, v in some.items()}})
 
     def properties(self, table: Table) -> dict[str, Json]:
-        """Return the fields of a request body for the response that shows the same object. Lists may be null there."""
-        found = {field.api: self._of_type(field.type) for field in table.fields}
-        return {name: nullable(one) if one.get("type") == "array" else one for name, one in found.items()}
+        """Return the fields of a request body for the response that shows the same object."""
+        return {field.api: self._of_member(field) for field in table.fields}
+
+    def require(self, name: str, fields: str) -> None:
+        """Mark the space-separated fields that a named schema always has."""
+        assert set(fields.split()) <= set(self.named[name]["properties"]), name
+        self.named[name]["required"] = fields.split()
 
 
 def camel_case(words: str) -> str:

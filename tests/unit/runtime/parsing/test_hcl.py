@@ -2,6 +2,7 @@
 
 import json
 import time
+import tracemalloc
 from typing import Any
 
 import pytest
@@ -180,3 +181,26 @@ def test_a_typical_file_is_parsed_in_milliseconds() -> None:
         parse_hcl(TYPICAL)
         times.append(time.perf_counter() - started)
     assert min(times) < 0.005
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'a = "' + "x" * 300_000 + '"',
+        'a = "${b}' + "x" * 300_000 + '"',
+        'a = "' + "\\n" * 30_000 + '"',
+        "#\n" * 100_000,
+        "a = <<-E\n" + " x\n" * 100_000 + " E\n",
+        '{"a": "' + "x" * 300_000 + '"}',
+    ],
+    ids=["string", "interpolation", "escapes", "comments", "heredoc", "JSON"],
+)
+def test_memory_is_a_small_multiple_of_the_input(text):
+    tracemalloc.start()
+    try:
+        parse_hcl(text)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < 12 * len(text)

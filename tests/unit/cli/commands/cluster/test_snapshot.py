@@ -1,3 +1,4 @@
+import json
 import os
 import signal
 import subprocess
@@ -48,7 +49,7 @@ def test_save_replaces_no_device_and_no_directory(rostra_cli: Any, data: bytes, 
     for where in ("/dev/null", str(tmp_path)):
         done = rostra_cli("snapshot", "save", where)
         assert done.status == 1
-        assert done.err == f"{where}: exists and is not a regular file; nothing was saved\n"
+        assert done.err == f"Error saving snapshot: {where}: it is neither a regular file nor a pipe\n"
 
 
 def test_a_disk_that_fills_up_leaves_no_partial_file_and_the_older_one_whole(data: bytes, tmp_path: Path) -> None:
@@ -227,3 +228,47 @@ def test_a_single_save_that_is_interrupted_fails(rostra_cli, tmp_path, monkeypat
     finally:
         signal.signal(signal.SIGTERM, former)
     assert done.status == 130
+
+
+def test_command_after_a_save_gets_the_snapshot_and_its_failure_is_reported(rostra_cli, agent, data, tmp_path):
+    agent.on("PUT", "/v1/agent/backup-result", b"true")
+    (tmp_path / "copies").mkdir()
+    words = ("snapshot", "agent", "-interval=0", f"-local-path={tmp_path}")
+
+    failed = rostra_cli(*words, "-after-save=exit 7")
+
+    (saved,) = tmp_path.glob("*.snap")
+    problem = f"{saved.name} was saved, but the command of -after-save exited with status 7"
+    assert (failed.status, failed.err) == (2, f"Error: {problem}\n")
+    assert json.loads(agent.asked[-1].body) == {"Directory": str(tmp_path), "Error": problem}
+    copy = f'cat > {tmp_path}/copies/"$ROSTRA_SNAPSHOT_NAME" && test -f "$ROSTRA_SNAPSHOT"'
+    assert rostra_cli(*words, f"-after-save={copy}").status == 0
+    assert [file.read_bytes() for file in (tmp_path / "copies").iterdir()] == [data]
+    assert json.loads(agent.asked[-1].body)["Error"] == ""
+
+
+def test_failed_command_is_retried_without_further_snapshots(rostra_cli, agent, data, tmp_path, monkeypatch):
+    results = iter(["failed", "failed", ""])
+    waited = []
+
+    def sleep(seconds):
+        waited.append(seconds)
+        if seconds > 1000:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(snapshot_agent.time, "sleep", sleep)
+    monkeypatch.setattr(snapshot_agent.signal, "signal", lambda *_: None)
+    monkeypatch.setattr(snapshot_agent, "run_after_save", lambda command, file: next(results))
+
+    rostra_cli("snapshot", "agent", f"-local-path={tmp_path}", "-after-save=upload")
+
+    assert waited[:3] == [0, 5, 10]
+    assert next(results, None) is None
+    assert [asked.path for asked in agent.asked].count(SNAPSHOT) == 1
+
+
+def test_command_that_hangs_is_ended(tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshot_agent, "AFTER_SAVE_S", 0.01)
+    (tmp_path / "a.snap").touch()
+
+    assert "did not end within" in snapshot_agent.run_after_save("sleep 600", tmp_path / "a.snap")
