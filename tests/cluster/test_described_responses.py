@@ -21,8 +21,8 @@ async def test_every_read_matches_its_schema(tmp_path):
     checked = 0
     async with running_site(tmp_path / "site", 70) as site:
         for read in examples:
-            matching = (route for route in reads.read_routes() if reads.is_example(read, route))
-            if schema := schema_of(min(matching, key=lambda route: route.path.count("{"))):
+            matching = [route for route in reads.read_routes() if reads.is_example(read, route)]
+            if schema := matching and schema_of(min(matching, key=lambda route: route.path.count("{"))):
                 validator = Draft202012Validator(schema | {"components": description()["components"]})
                 reply = await site.request(read.method, read.path, read.body)
                 if reply.headers["Content-Type"] == "application/json":

@@ -41,7 +41,7 @@ def test_directory_for_2000_services_is_applied_as_the_limit_says(processes, tmp
         sources = [{"Name": f"s{(i + step) % 2000}", "Action": "allow"} for step in (1, 2, 3)]
         for kind, fields in {"defaults": {"Protocol": "http"}, "intentions": {"Sources": sources}}.items():
             entry = {"Kind": f"service-{kind}", "Name": f"s{i}", **fields}
-            (tmp_path / f"mesh/s{i}-{kind}.json").write_text(json.dumps(entry))
+            (tmp_path / f"mesh/s{i}-{kind}.hcl").write_text(json.dumps(entry))
     env = processes.env | {"CONSUL_HTTP_ADDR": agent.api.address}
 
     refused = run([*ROSTRA, "config", "apply", "mesh"], env=env, cwd=tmp_path, timeout_s=300)
