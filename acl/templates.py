@@ -91,6 +91,12 @@ def needs_level_12(template: str, name: str) -> bool:
     return template in _FOR_NODES and bool(name) and not NAME.fullmatch(name)
 
 
+def agent_token_command(node: str, datacenter: str) -> str:
+    """Return the shell command that creates a token like the one that an agent gets when it joins."""
+    identity = f"{shell_words(node)}:{shell_words(datacenter)}"
+    return f"rostra acl token create -node-identity {identity} -templated-policy builtin/dns"
+
+
 def service_token_commands(service: str) -> str:
     """Return the shell commands that create a token with which this service can be registered."""
     if NAME.fullmatch(service):

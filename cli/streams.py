@@ -6,7 +6,6 @@
 import errno
 import os
 import stat
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,7 +13,6 @@ from typing import IO
 
 from rostra.cli.output import flush, note, say
 from rostra.runtime.process import syscalls
-from rostra.runtime.storage.files import atomic_file
 
 STANDARD = "-"
 #: A little more than the largest snapshot.
@@ -53,6 +51,10 @@ def is_stream(name: str) -> bool:
     return _descriptor(name) is not None or Path(name).is_fifo()
 
 
+def is_stdout(name: str) -> bool:
+    return _descriptor(name) == 1
+
+
 def teller(name: str) -> Callable[..., None]:
     """Return `say`, or else `note` if standard output must carry nothing but the file `name`."""
     return note if is_stream(name) else say
@@ -67,6 +69,8 @@ def output_file(
     A stream gets the data at once. So make the data complete first, if a reader could take a part for the whole.
     """
     if not is_stream(name):
+        from rostra.runtime.storage.files import atomic_file
+
         if Path(name).exists() and not Path(name).is_file():
             raise OSError(errno.EINVAL, "it is neither a regular file nor a pipe", name)
         with atomic_file(Path(name), mode=mode, put=put) as file:
@@ -88,7 +92,7 @@ def output_file(
 def _descriptor(name: str) -> int | None:
     """Return the descriptor of this process that `name` stands for. A link of another user stands for none."""
     if name == STANDARD:
-        return sys.stdout.fileno()
+        return 1
     path = Path(name)
     for _ in range(_LINKS_MAX):
         if path.parent.resolve() == Path("/proc/self/fd").resolve() and path.name.isdecimal():

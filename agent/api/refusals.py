@@ -5,7 +5,7 @@ from contextlib import suppress
 from functools import partial
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.acl.templates import service_token_commands
+from rostra.acl.templates import agent_token_command, service_token_commands
 from rostra.agent.api import no_dc_route
 from rostra.agent.api.agent.conditions import may_diagnose
 from rostra.agent.context import Agent
@@ -106,9 +106,7 @@ def _problem(agent: Agent, service_id: str, effect: str, reason: str, is_denied:
 def _token_remedy(agent: Agent, service_id: str) -> str:
     service = agent.local.services.get(service_id)
     if service is None:
-        create = (
-            f"rostra acl token create -node-identity {shell_words(agent.node_name)}:{shell_words(agent.datacenter)}"
-        )
+        create = agent_token_command(agent.node_name, agent.datacenter)
         return f"`{create}`, then `rostra acl set-agent-token agent TOKEN`"
     row = agent.local.services.get(service.sidecar_of, service).row
     if row.kind:  # a service identity is not enough for every proxy or gateway

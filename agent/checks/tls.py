@@ -12,15 +12,13 @@ from rostra.runtime.clients.client_tls import client_context
 from rostra.runtime.clients.key_pairs import load_key_pair
 from rostra.runtime.concurrency.essential_threads import in_essential_thread
 from rostra.runtime.concurrency.side_threads import SideThreads
-from rostra.runtime.observability import log as _log
+from rostra.runtime.observability import conditions
 from rostra.runtime.parsing.inputs import InputError, in_memory
 from rostra.runtime.parsing.pem import pem_path
 
 _WITH_FILES_MAX = 1024
 #: A hung disk must not delay the checks that have no files.
 _FILE_THREADS = SideThreads(4, "check files")
-
-_limited = _log.RateLimited(_log.get("agent.checks"), 300.0)
 
 
 class AgentTls(NamedTuple):
@@ -71,7 +69,10 @@ async def check_context(spec: CheckSpec, protocol: str = "") -> ssl.SSLContext:
     except InputError as error:
         if previous is None:
             raise ssl.SSLError(ssl.SSL_ERROR_SSL, str(error)) from None
-        _limited.warn("a check keeps using the previous version of a file", key=error.where, reason=str(error))
+        problem = f"{error}; check {spec.id} keeps using the previous version of its files"
+        conditions.report(
+            f"file {error.where}", problem, "Correct it before the agent restarts.", for_s=2 * spec.interval_s
+        )
         return previous.context
     return loaded.context
 

@@ -83,7 +83,8 @@ def validate(paths: Sequence[str], format: str = "") -> Config:
 def read_definitions(path: str) -> list[Definition]:
     """Return the service definitions of one file, for `rostra services register`. Raises ConfigErrors."""
     loading = Loading()
-    loading.read_file(path, "")
+    is_stream = path == inputs.STDIN or not os.path.isfile(path)
+    loading.read_file(path, "hcl" if is_stream else "", is_stream=is_stream)  # that parser also takes JSON
     if loading.problems:
         raise ConfigErrors(loading.problems)
     return loading.services
@@ -174,14 +175,14 @@ class Loading(LoadState):
             elif flag == "config-file":
                 yield path
 
-    def read_file(self, path: str, format: str) -> None:
+    def read_file(self, path: str, format: str, *, is_stream: bool = False) -> None:
         if not format:
             format = os.path.splitext(path)[1].lstrip(".")
             if format not in ("hcl", "json"):
                 self.unreadable(path, "the name of a configuration file ends in .json or .hcl (or give -config-format)")
                 return
         try:
-            if os.stat(path).st_mode & 0o002:
+            if not is_stream and os.stat(path).st_mode & 0o002:
                 self.unreadable(path, "every user of this host can change it: chmod o-w")
                 return
             text = inputs.read_text(path)

@@ -158,6 +158,13 @@ def _http_statuses(value: object) -> tuple[int, ...]:
     return tuple(sorted(set(value)))
 
 
+def _file_statuses(value: object) -> list[int]:
+    for one in value if isinstance(value, list) else ():
+        if type(one) is not int or not 200 <= one <= 599:
+            raise ValueError(f"{one!r:.40} is not an HTTP status: give numbers from 200 to 599, without quotes")
+    return list(_http_statuses(value))
+
+
 def _unsupported(name: str, advice: str) -> Scalar:
     """Make the type of a Consul feature that Rostra lacks. It accepts only empty values and the default partition."""
 
@@ -187,7 +194,7 @@ _ONE_OR_MORE = Kind("a string or a list of strings", lambda value: _keep_list(_l
 ONE_OR_MORE = Scalar(_ONE_OR_MORE.expects, _ONE_OR_MORE.read, (), _ONE_OR_MORE)
 TEXT_MAP = Scalar("a map of strings", lambda value: values.TEXT_MAP.read(single_block(value)), {}, values.TEXT_MAP)
 HEADER = Scalar("a map of lists of strings", _header, {}, Kind("a map of lists of strings", _file_header, str))
-_STATUSES = Kind("a list of HTTP statuses from 200 to 599", lambda value: list(_http_statuses(value)), str)
+_STATUSES = Kind("a list of HTTP statuses from 200 to 599", _file_statuses, str)
 HTTP_STATUSES = Scalar(_STATUSES.expects, _http_statuses, (), _STATUSES)
 MAP = Scalar("a map", _free_map, {}, values.MAP)
 #: Passed on unchecked.

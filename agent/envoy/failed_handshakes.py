@@ -14,6 +14,8 @@ from rostra.wire.values.text import printable
 REMEMBERED_S = 300.0
 _ENTRIES_MAX = 256
 _NOISE = re.compile(r"TLS.error(.end)?|\d+:SSL.routines:OPENSSL.internal|\|")
+#: Envoy logs a space as `_`. Those within the names of its error codes stay.
+_SPACE = re.compile(r"(?<![A-Z])_|_(?![A-Z])")
 _REMEDY = "Compare the service's CAFile, SNI and CertFile in the gateway's entry with the server's settings"
 
 log = _log.get("agent.proxies")
@@ -26,7 +28,8 @@ class FailedHandshakes:
 
     def add(self, gateway: str, service: str, failure: str) -> None:
         """Record a failure in Envoy's words."""
-        reason = printable(": ".join(filter(None, _NOISE.sub("", failure).split(":"))), 300)
+        parts = _SPACE.sub(" ", _NOISE.sub("", failure)).split(":")
+        reason = printable(": ".join(filter(None, map(str.strip, parts))), 300)
         key = gateway.lower(), service
         _, previous_at = self._latest.get(key) or ("", -REMEMBERED_S)
         if time.monotonic() - previous_at >= REMEMBERED_S:

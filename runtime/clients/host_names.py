@@ -13,6 +13,8 @@ from typing import Any
 from rostra.wire.values.address import pack_address
 from rostra.wire.values.text import some_of
 
+_FAILED = "CERTIFICATE_VERIFY_FAILED"
+
 
 class ClientContext(ssl.SSLContext):
     """Verifies the server's name if it verifies its certificate, unless the caller turns `checks_name` off."""
@@ -74,7 +76,7 @@ def _verify_name(connection: ssl.SSLSocket | ssl.SSLObject) -> None:
         subject = "IP address" if address else "Hostname"
         valid_for = some_of([ascii(one[:253]) for one in (*hosts, *addresses)], 5) or "no name"
         reason = f"{subject} mismatch, certificate is not valid for {name!r}. It is valid for {valid_for}"
-        error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, f"[SSL: CERTIFICATE_VERIFY_FAILED] {reason}")
-        error.reason = "CERTIFICATE_VERIFY_FAILED"
+        error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, f"[SSL: {_FAILED}] certificate verify failed: {reason}")
+        error.reason = _FAILED
         error.verify_message = reason
         raise error

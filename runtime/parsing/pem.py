@@ -6,6 +6,7 @@
 import binascii
 import os
 import re
+import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
@@ -111,6 +112,8 @@ def _from_der(data: bytes) -> str:
     unusable = (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion)
     with suppress(*unusable):
         return x509.load_der_x509_certificate(data).public_bytes(pem).decode()
+    # OpenSSL and Windows do not sort the certificates as DER demands. cryptography accepts that, with a warning.
+    warnings.filterwarnings("ignore", "PKCS#7 certificates could not be parsed as DER")
     with suppress(*unusable):
         bundle = load_der_pkcs7_certificates(data)  # a set, without an order
         return b"".join(one.public_bytes(pem) for one in in_chain_order(bundle)).decode()

@@ -5,12 +5,13 @@ from ipaddress import IPv4Network, IPv6Network, ip_address
 
 from cryptography import x509
 
-from rostra.wire.values.address import is_address
 
+def violation(name: str, chain_pems: tuple[str, ...], *, is_address: bool = False) -> str:
+    """Describe the constraint that forbids a certificate for `name`, or return "".
 
-def violation(name: str, chain_pems: tuple[str, ...]) -> str:
-    """Describe the constraint that forbids a certificate for `name`, or return "". The name may be a wildcard."""
-    kind, label = (x509.IPAddress, "IP") if is_address(name) else (x509.DNSName, "DNS")
+    A DNS name may be a wildcard. One that looks like an IP address still falls under the constraints on DNS names.
+    """
+    kind, label = (x509.IPAddress, "IP") if is_address else (x509.DNSName, "DNS")
     for issuer, constraints in _constraints(chain_pems):
         permitted = [one.value for one in constraints.permitted_subtrees or () if isinstance(one, kind)]
         if permitted and not any(_is_within(name, base) for base in permitted):

@@ -227,7 +227,7 @@ def sign_leaf(
             " minute, follow the advice of `rostra connect ca status`"
         )
     names: list[x509.GeneralName] = [x509.DNSName(one) for one in hosts if not violation(one, chain)]
-    names += [x509.IPAddress(ip_address(one)) for one in addresses if not violation(one, chain)]
+    names += [x509.IPAddress(ip_address(one)) for one in addresses if not violation(one, chain, is_address=True)]
     common_name = _common_name(identity, root.trust_domain)
     if violation(common_name, chain):  # OpenSSL takes a common name with dots for a DNS name
         common_name = common_name.replace(".", " ")

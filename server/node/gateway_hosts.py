@@ -20,9 +20,12 @@ REMEDY = "remove the host, give it a certificate of its own with TLS.SDS, or use
 
 
 def check_entries(tables: Lookups, entries: Iterable[Json]) -> None:
-    """Raise BadRequest if one of these entries adds a host that the active root forbids."""
+    """Raise BadRequest if one of these entries adds a host that the active root or the next one forbids."""
     for entry in (one for one in entries if one["Kind"] == INGRESS):
-        for root in (one for one in tables.roots.rows.values() if one.active):
+        rotation = tables.rotation.get("")
+        for root in (
+            one for one in tables.roots.rows.values() if one.active or (rotation and rotation.next_id == one.id)
+        ):
             stored = find_entry(tables, key_of(entry))
             _refuse_added(_forbidden([entry], root), _forbidden([stored] if stored else [], root))
 

@@ -54,11 +54,11 @@ def test_cluster_is_restored_and_rebuilt_from_an_object_store(started, tmp_path)
 
     def parts_failing():
         metrics = api.get(f"/v1/agent/metrics?format=prometheus&token={admin}").text
-        return re.findall(r'(?m)^consul_part_status{.*part="(backup to [^"]*)"', metrics)
+        return float(re.search(r"(?m)^consul_parts_failing\S* (\S+)", metrics)[1])  # the alert's metric
 
     scheduled = SCHEDULE.replace("/var/backups/rostra", f"{tmp_path} -interval=0")
     shell(scheduled, status=2)  # rclone has no remote yet
-    eventually("the failure is a metric", lambda: parts_failing() == [f"backup to {tmp_path}"], 30)
+    eventually("the failure is a metric", lambda: parts_failing() == 1, 30)
     shell(DEFINE)
     shell(UPLOAD)
     api.done(f"/v1/kv/a?token={admin}", b"newest")

@@ -102,7 +102,7 @@ COMPOSITION = {
     "agent.config.node_name": ("server.members.bootstrap_file",),
     "agent.config.bootstrap": ("server.ca.settings",),
     "connect_proxy.xds.program": ("agent.xds.program",),
-    "cli": ("agent", "server", "connect_proxy", "runtime", "wire.transport.dialing"),
+    "cli": ("agent", "server", "connect_proxy", "runtime", "wire.bounds", "wire.transport.dialing"),
 }
 #: Libraries, and the parts that may import them; any other may be imported anywhere outside of the pure parts. One
 #: module makes loggers, and the rest asks it. The proxy has a small one of its own, which needs neither library.

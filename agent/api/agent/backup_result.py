@@ -27,7 +27,7 @@ async def report(request: Request, agent: Agent) -> Response:
         raise BadRequest("Directory is missing")
     part = f"backup to {printable(body['directory'], 200)}"
     if body["error"]:
-        conditions.report(part, printable(body["error"]), _REMEDY, for_s=SHOWN_S)
+        conditions.report(part, printable(body["error"]), _REMEDY, is_critical=True, for_s=SHOWN_S)
     else:
         conditions.clear(part)
     return json_response(True)

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from rostra.acl.templates import service_token_commands
+from rostra.acl.templates import agent_token_command, service_token_commands
 from rostra.agent.doctor.facts import (
     Certificate,
     Facts,
@@ -17,7 +17,6 @@ from rostra.agent.doctor.judges.verdict import (
     no_api,
     not_applicable,
 )
-from rostra.wire.values.shell import shell_words
 
 #: Fraction of a certificate's lifetime. Agents renew theirs before 0.9.
 RENEWED_BY = 0.92
@@ -93,7 +92,7 @@ def agent_permissions(facts: Facts) -> Verdict:
 def _lacking(permission: str, datacenter: str) -> Problem:
     resource, _, name = permission.partition(":write on ")
     if resource == "node":
-        create = f"rostra acl token create -node-identity {shell_words(name)}:{shell_words(datacenter)}"
+        create = agent_token_command(name, datacenter)
         return Problem(
             f"the agent's token lacks {permission}", f"`{create}`, then `rostra acl set-agent-token agent TOKEN`"
         )

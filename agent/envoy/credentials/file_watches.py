@@ -270,7 +270,7 @@ def _blocks(path: str, text: str, *labels: str) -> str:
         raise ValueError(f"{path} is incomplete, encrypted or not in PEM format")
     if found := "".join(f"{one[0]}\n" for one in _BLOCK.finditer(text) if one[1].endswith(labels)):
         return found
-    raise ValueError(f"{path} has no {labels[0].lower()} in PEM or DER format")
+    raise ValueError(f"{path} has no {labels[0].lower()} in DER or PEM format")
 
 
 def _is_mismatched(chain: str, key: str) -> bool:

@@ -69,6 +69,7 @@ READS = (
 )
 
 WRITES = (
+    Case(put("agent/backup-result", Directory="/var/backups/rostra")),
     *temporary.NAMED_INTENTION.lifecycle(),
     *temporary.JOIN_TOKEN.lifecycle(),
     *temporary.PEERING.lifecycle(),

@@ -19,10 +19,11 @@ from rostra.cli.command import Call, Command, Flag
 from rostra.cli.commands.cluster import recover_compare
 from rostra.cli.commands.cluster.recovery_key import KEY_FLAG
 from rostra.cli.commands.cluster.snapshot import opened_with_key
-from rostra.cli.commands.setup.init import FILE_NAME, OFFLINE_START, start_in_background
+from rostra.cli.commands.setup.init import FILE_NAME, OFFLINE_START, refuse_stdout, save_secret, start_in_background
 from rostra.cli.errors import Failed, UsageError, failing, failing_on_local_error
 from rostra.cli.output import despite_output_errors, joined, note, say, warn
 from rostra.cli.stop_signals import unwinding_on_stop
+from rostra.cli.streams import is_stream
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.parsing.inputs import read_secret
 from rostra.wire.conventions.site_changes import describe, to_json
@@ -54,6 +55,7 @@ def _rebuild(call: Call) -> None:
 
     if not call.args or not call["recovery-key"]:
         raise UsageError("give the recovery key and the snapshot: -recovery-key=FILE SNAPSHOT")
+    refuse_stdout(call, "management-token-file")
     with failing("Nothing was changed"), failing_on_local_error():
         saved = opened_with_key(call)
         origin = saved.origin
@@ -112,12 +114,11 @@ def _add_tokens(call: Call, config: Config, rebuild: Rebuild) -> _Tokens:
 def _write_files(call: Call, config: Config, new_text: str, rebuild: Rebuild, tokens: _Tokens) -> ServerInfo:
     """Write the management token's file, the configuration `new_text` if there is one, and the data directory."""
     from rostra.agent.cluster.access.tokens import FILE_NAME as TOKENS_FILE_NAME
-    from rostra.runtime.storage.files import write_once
 
     directory = Path(config.data_dir)
     token_file = call["management-token-file"]
-    if tokens.management and token_file and not os.path.lexists(token_file):
-        write_once(Path(token_file), f"{tokens.management}\n".encode())
+    if tokens.management and token_file and not _has_secret(token_file):
+        save_secret(token_file, tokens.management)
     if new_text:
         _write_configuration(Path(call["config-dir"]) / FILE_NAME, new_text, directory)
     files = {TOKENS_FILE_NAME: json.dumps({"agent": tokens.agent}).encode()} if tokens.agent else {}
@@ -317,8 +318,12 @@ def _compare_with_linked_sites(rebuild: Rebuild, *, force: bool) -> list[str]:
     )
 
 
+def _has_secret(token_file: str) -> bool:
+    return os.path.lexists(token_file) and not is_stream(token_file)
+
+
 def _management_secret(call: Call) -> str:
-    if not (file := call["management-token-file"]) or not os.path.lexists(file):
+    if not (file := call["management-token-file"]) or not _has_secret(file):
         return str(uuid.uuid4())
     secret = read_secret(file)
     try:

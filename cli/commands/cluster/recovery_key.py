@@ -61,11 +61,11 @@ def create_key(client: Client, file: str, *, replace: bool = False) -> dict[str,
 
 
 def _create(call: Call) -> None:
-    from rostra.cli.streams import STANDARD, teller
+    from rostra.cli.streams import is_stdout, teller
 
     if not call.args or not call.args[0]:
         raise UsageError("name the FILE to write the key to")
-    if call.args[0] == STANDARD and call["format"] == "json":
+    if is_stdout(call.args[0]) and call["format"] == "json":
         raise UsageError("standard output cannot carry both the key and -format=json")
     with failing("Error creating the recovery key"):
         made = create_key(call.client, call.args[0], replace=call["replace"])

@@ -305,6 +305,8 @@ def _reporting_errors(where: str | Path) -> Iterator[None]:
         yield
     except RostraError as e:
         raise Failed(f"{where}: {e.message}") from None
+    except BrokenPipeError:
+        raise
     except OSError as e:
         raise Failed(f"{where}: {e.strerror}") from None
 

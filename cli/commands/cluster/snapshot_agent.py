@@ -28,6 +28,8 @@ RETRY_MAX_S = 300.0
 AFTER_SAVE_S = 3600.0
 AFTER_SAVE_STATUS = 2
 
+#: Without `pipefail`, `gpg | rclone` would upload an empty file and succeed. Debian's sh lacks that option.
+_SHELL = ("bash", "-o", "pipefail", "-c")
 _NAME = "rostra-%Y%m%dT%H%M%SZ.snap"
 _OURS = f"rostra-{'[0-9]' * 8}T{'[0-9]' * 6}Z.snap"
 
@@ -75,7 +77,7 @@ def run_after_save(command: str, file: Path) -> str:
     environment = os.environ | {"ROSTRA_SNAPSHOT": str(file.absolute()), "ROSTRA_SNAPSHOT_NAME": file.name}
     try:
         with file.open("rb") as snapshot:
-            child = subprocess.Popen(["/bin/sh", "-c", command], stdin=snapshot, env=environment, process_group=0)
+            child = subprocess.Popen([*_SHELL, command], stdin=snapshot, env=environment, process_group=0)
         try:
             status = child.wait(AFTER_SAVE_S)
         except BaseException:
@@ -94,6 +96,7 @@ def run(call: Call) -> int:
     """Save snapshots until a signal arrives, or once with `-interval=0`."""
     directory = Path(call["local-path"])
     if not directory.is_dir():
+        _report(call, "the snapshot was not saved: its directory does not exist")
         raise Failed(f"-local-path={directory}: there is no such directory")
     if call["while-leading"] and call["interval"]:
         raise UsageError("-while-leading is for -interval=0: it checks the leader only once")
@@ -183,9 +186,10 @@ Each snapshot is verified as by `snapshot save`, and is named rostra-TIME.snap. 
 removed. A failed save is retried unless -interval=0. If a timer on every server runs it with -interval=0
 -while-leading=IP, only the leader saves, so backups continue after the loss of a host.
 
-The command of -after-save gets the snapshot as its standard input, its path in ROSTRA_SNAPSHOT, and its file name in
-ROSTRA_SNAPSHOT_NAME. It may take an hour. If it fails, the snapshot stays, and the command is retried until the next
-snapshot is due. With -interval=0, the exit status is then 2. The agent shows each failure as a condition.""",
+The command of -after-save runs in bash with pipefail, for an hour at most. It gets the snapshot as its standard input,
+its path in ROSTRA_SNAPSHOT, and its file name in ROSTRA_SNAPSHOT_NAME. If it fails, the snapshot stays, and the command
+is retried until the next snapshot is due. With -interval=0, the exit status is then 2. The agent shows each failure as
+a condition.""",
         example="rostra snapshot agent -local-path=/var/backups/rostra -interval=1h -retain=30",
     ),
 }

@@ -145,7 +145,7 @@ def _from_files(files: list[str]) -> list[dict[str, Any]]:
         if os.path.isdir(file):
             problems.append(f"{file}: a directory; name its files, such as {os.path.join(file, '*.hcl')}")
             continue
-        if not os.path.exists(file):
+        if file != "-" and not os.path.exists(file):
             problems.append(f"{file}: no such file")
             continue
         try:

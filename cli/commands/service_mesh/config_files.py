@@ -130,8 +130,9 @@ def _size_problem(changes: Json) -> str:
             return ""
     return (
         f"the {len(changes['CAS'])} changed entries exceed the limit of one transaction: {BODY_BYTES_MAX >> 10} KiB,"
-        f" {JSON_CONTAINERS_MAX} objects and lists, and {ITEMS_MAX} values. Apply a few hundred files at a time, with"
-        " the same -owner and without -prune. Unchanged entries do not count, so the whole directory then works too"
+        f" {JSON_CONTAINERS_MAX} objects and lists, and {ITEMS_MAX} values. Apply a few hundred files at a time, the"
+        " defaults first, with the same -owner and without -prune. Unchanged entries do not count, so the whole"
+        " directory then works too"
     )
 
 

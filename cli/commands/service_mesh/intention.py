@@ -91,6 +91,7 @@ def _from_file(name: str) -> dict[str, Any]:
             raise Failed(f"Error: {name}: {key} is missing")
         if not isinstance(intention[key], str):
             raise Failed(f"Error: {name}: {key} must be a string")
+        intention[key] = without_namespace(intention[key])
     if not isinstance(intention.get("Permissions") or [], list):
         raise Failed(f"Error: {name}: Permissions must be a list")
     has_permissions = any(key.lower() == "permissions" and value for key, value in intention.items())

@@ -20,6 +20,7 @@ from rostra.cli.command import Call, Command, Flag
 from rostra.cli.commands.cluster.recovery_key import create_key
 from rostra.cli.errors import Failed, UsageError, failing_on_os_error
 from rostra.cli.output import despite_output_errors, joined, say
+from rostra.cli.streams import is_stdout, is_stream, output_file
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, is_called_consul
 from rostra.runtime.parsing.inputs import STDIN, read_secret
 from rostra.wire.values.address import host_port
@@ -56,9 +57,11 @@ def _init(call: Call) -> int:
     data_dir = Path(call["data-dir"])
     _check_writable(file.parent)
     _check_writable(data_dir)
-    if token_file := call["management-token-file"]:
-        if call["join"]:
-            raise UsageError("-management-token-file applies only to a new cluster, not with -join")
+    refuse_stdout(call, "management-token-file", "recovery-key")
+    token_file = call["management-token-file"]
+    if token_file and call["join"]:
+        raise UsageError("-management-token-file applies only to a new cluster, not with -join")
+    if token_file and not is_stream(token_file):
         if os.path.lexists(token_file):
             raise Failed(f"{token_file} already exists: name another -management-token-file, or remove it")
         _check_writable(Path(token_file).parent)
@@ -126,9 +129,10 @@ def _join(call: Call, file: Path, data_dir: Path, node: str) -> int:
 
 def _bootstrap_cluster(call: Call, file: Path, data_dir: Path, node: str) -> int:
     key_file = Path(call["recovery-key"] or file.parent / "recovery.key")
-    if key_file.exists():
+    is_file = not is_stream(str(key_file))
+    if is_file and key_file.exists():
         raise Failed(f"{key_file} already exists and is never overwritten: move it away, or use -recovery-key=FILE")
-    if call["recovery-key"] and not os.access(key_file.parent, os.W_OK | os.X_OK):
+    if is_file and call["recovery-key"] and not os.access(key_file.parent, os.W_OK | os.X_OK):
         raise Failed(f"cannot create {key_file}: its directory is missing, or this user may not write there")
     _write(file, call, data_dir, node, call["datacenter"], server=True, bootstrap=True)
     try:
@@ -144,7 +148,7 @@ def _bootstrap_cluster(call: Call, file: Path, data_dir: Path, node: str) -> int
         management, own, join_token = _first_tokens(call, client, agent, node, has_encrypt=has_encrypt)
         create_key(client.with_token(management), str(key_file))
         if call["management-token-file"]:
-            _save_secret(Path(call["management-token-file"]), management)
+            save_secret(call["management-token-file"], management)
     except BaseException as e:
         _stop(agent)
         file.unlink()  # only the data directory now blocks another attempt
@@ -318,13 +322,19 @@ def _last_lines(log: Path) -> list[str]:
     return log.read_text(errors="replace").splitlines()[-3:]
 
 
-def _save_secret(file: Path, secret: str) -> None:
-    with failing_on_os_error(str(file)):
-        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as out:
-            out.write(secret + "\n")
-            out.flush()
-            os.fsync(out.fileno())
+def refuse_stdout(call: Call, *flags: str) -> None:
+    """Raise UsageError if one of these flags names standard output, which carries the command's other results."""
+    for flag in flags:
+        if call[flag] and is_stdout(call[flag]):
+            raise UsageError(f"-{flag} cannot be standard output, which has other text too: give a file or a pipe")
+
+
+def save_secret(name: str, secret: str) -> None:
+    """Write a secret to a stream or a new file. Raises Failed."""
+    with failing_on_os_error(name):
+        Path(name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with output_file(name, put=os.link) as out:
+            out.write(f"{secret}\n".encode())
 
 
 def _run_in_foreground(agent: Process) -> int:

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from rostra.runtime.parsing.inputs import InputError, read_text
+
 FILE = "/etc/dnssec-trust-anchors.d/rostra.negative"
 _DIRECTORIES = ("etc", "run", "usr/local/lib", "usr/lib")
 #: systemd-resolved exempts these private domains only while the host defines no negative trust anchor at all.
@@ -37,6 +39,6 @@ def _anchors(root: Path, kind: str) -> Iterator[str]:
     }
     files.pop(Path(FILE).name, None)
     for file in files.values():
-        with suppress(OSError):
-            words = (line.split() for line in file.read_text(errors="replace").splitlines())
+        with suppress(InputError):
+            words = (line.split() for line in read_text(str(file)).splitlines())
             yield from (one[0].strip('"').rstrip(".").lower() or "." for one in words if one and one[0][0] not in ";#")

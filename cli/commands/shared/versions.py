@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
+from rostra.acl.intention_marks import without_namespace
 from rostra.cli.api import Json
 from rostra.cli.command import AGENT_FLAGS, ALL_KEYS, FORMAT, Call, Command, Flag
 from rostra.cli.errors import Failed, UsageError
@@ -96,7 +97,8 @@ def _entry(call: Call) -> _Target:
 def _intention(call: Call) -> _Target:
     if len(call.args) != 2:
         raise UsageError("expected two arguments: SOURCE DESTINATION")
-    return _Target("intention", {"source": call.args[0], "destination": call.args[1]}, call.args)
+    source, destination = map(without_namespace, call.args)
+    return _Target("intention", {"source": source, "destination": destination}, [source, destination])
 
 
 def _policy(call: Call) -> _Target:

@@ -71,7 +71,7 @@ def _type(schema: Json) -> str:
         return " or ".join(map(_type, choices))
     if values := schema.get("enum") or ("const" in schema and [schema["const"]]):
         return " or ".join(f"`{str(value).lower()}`" for value in values)
-    if inner := schema.get("items") or schema.get("additionalProperties"):
+    if isinstance(inner := schema.get("items") or schema.get("additionalProperties"), dict) and inner:
         return f"{'list' if 'items' in schema else 'map'} of {_type(inner)}"
     kinds = schema.get("type", "any JSON")
     return (

@@ -130,7 +130,7 @@ def test_ca_path_trusts_every_file_below_it():
     assert accepted(served(both)) == ["b"]
     assert "ca_file takes precedence" in of(both).concerns[0]
     Path("cas/README").write_text("notes")
-    assert error_of(text).endswith("cas/README: it has no certificates as PEM")
+    assert error_of(text).endswith("cas/README: it has no certificates as PEM, DER or PKCS #7")
     assert error_of(text.replace('"cas"', '"gone"')).endswith("ca_path: gone: No such file or directory")
 
 

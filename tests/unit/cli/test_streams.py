@@ -120,3 +120,19 @@ def test_other_commands_write_only_their_file(run, agent, tmp_path):
     with tarfile.open(fileobj=io.BytesIO(run("debug", "-capture=agent", "-output=-")[1])) as archive:
         assert archive.getnames()[-1].endswith("/self.json")
     assert not list(tmp_path.iterdir())
+
+
+def test_service_definition_is_read_from_a_pipe(run, agent):
+    agent.on("PUT", "/v1/agent/service/register", b"")
+
+    for name, text in (("-", b'service { name = "web" }'), ("/dev/stdin", b'{"service": {"name": "web"}}')):
+        assert run("services", "register", name, given=text)[:2] == (0, b"Registered service: web\n")
+
+
+@pytest.mark.parametrize("flag", ["-management-token-file=-", "-recovery-key=/dev/stdout"])
+def test_init_mixes_no_secret_file_into_its_output(run, tmp_path, flag):
+    status, _, err = run("init", "-config-dir=config", "-data-dir=data", "-bind=127.0.0.1", flag)
+
+    assert status == 1
+    assert "cannot be standard output" in err
+    assert not (tmp_path / "-").exists()

@@ -55,7 +55,8 @@ def test_leaf_has_the_names_that_openssl_accepts(permitted, excluded, is_on_root
     issuing = authority("issuing", root, *limits * (not is_on_root))
     row = issue.root_row([issuing.certificate, root.certificate], "trust.consul")
     key_pem, csr_pem = create_csr(URI)
-    wanted = {"hosts": [n for n in names if not is_address(n)], "addresses": [n for n in names if is_address(n)]}
+    hosts = [*(n for n in names if not is_address(n)), "10.0.0.1"]  # a gateway's host is a DNS name, in any form
+    wanted = {"hosts": hosts, "addresses": [n for n in names if is_address(n)]}
 
     issued = issue.sign_leaf(row, issuing.key_pem, csr_pem, uri=URI, now_ms=int(time.time() * 1000), serial=1, **wanted)
 

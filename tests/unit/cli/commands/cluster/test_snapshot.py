@@ -235,7 +235,7 @@ def test_command_after_a_save_gets_the_snapshot_and_its_failure_is_reported(rost
     (tmp_path / "copies").mkdir()
     words = ("snapshot", "agent", "-interval=0", f"-local-path={tmp_path}")
 
-    failed = rostra_cli(*words, "-after-save=exit 7")
+    failed = rostra_cli(*words, "-after-save=(exit 7) | cat")
 
     (saved,) = tmp_path.glob("*.snap")
     problem = f"{saved.name} was saved, but the command of -after-save exited with status 7"
