@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
@@ -79,13 +79,22 @@ class Faults:
         """Start the command, and keep it from finishing: one host reaches Consul, but not Rostra's servers."""
         nft = partial(self._hosts.network.nft, self._victim.name)
         rule = f"type filter hook output priority 0; tcp dport {ROSTRA_PORTS['server']} drop;"
-        nft(f"table ip fault {{ chain output {{ {rule} }}; }}")
         self._record.is_going_back = command == "go-back"
-        request = pool.submit(self._rostra.ask, "PUT", f"operator/migration/{command}", {})
-        eventually("writes are held", lambda: request.done() or self._operator.status()["Phase"] == MOVES[command][0])
+        for _ in range(3):
+            nft(f"table ip fault {{ chain output {{ {rule} }}; }}")
+            request = pool.submit(self._rostra.ask, "PUT", f"operator/migration/{command}", {})
+            self._await_hold_or_end(request, MOVES[command][0])
+            # On a slow machine, the servers notice the silent host before the command has made its checks.
+            if not request.done() or f"host {self._victim.name} does not report" not in str(request.result()):
+                break
+            nft("delete table ip fault")
+            self._operator.await_readiness()
         assert not request.done(), f"{command} ended before the fault: {request.result()}"
         yield
         nft("delete table ip fault")
+
+    def _await_hold_or_end(self, request: Future, phase: str) -> None:
+        eventually("writes are held", lambda: request.done() or self._operator.status()["Phase"] == phase)
 
     @contextmanager
     def _killed_leader(self, cluster: ConsulCluster | RostraCluster, program: str) -> Iterator[None]:
