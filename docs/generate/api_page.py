@@ -27,7 +27,7 @@ BEGIN = "<!-- Below this line `make docs` writes, from the routes. -->\n"
 #: docstring says so.
 MEANINGS = {
     "acquire": "ID of the session that acquires the lock on the key",
-    "actor": "only entries whose writer's AccessorID, login subject or node name contains this text",
+    "actor": "only entries whose writer's AccessorID, token description, login subject or node name contains this text",
     "address": "address of the server, with its port",
     "at": "the state to read: an index, an RFC 3339 time, or a duration before now",
     "to": "the state to restore, in the same forms as `at`",
@@ -92,6 +92,7 @@ MEANINGS = {
     "force": "a node that the rotation should not wait for (repeatable), or: accept what the refusal warns of",
     "step": "the rotation step: `begin`, `pause`, `resume`, `rollback` or `finish`",
     "order": "ID of the last command that the proxy has carried out",
+    "outcome": "only entries with this outcome: `applied`, `refused`, `without effect` or `unknown`",
     "passing": "only instances whose checks all pass, including the node's checks",
     "peer": "read what this peer exports, instead of the local catalog; see [above](#peers)",
     "pem": "return PEM instead of JSON",

@@ -14,8 +14,8 @@ import json
 import os
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, fields
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ import msgpack
 from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.observability import log_queue
 from rostra.runtime.storage import damaged_files
+from rostra.server.audit.outcomes import RecordedOutcomes
 from rostra.server.audit.trail import CHAIN, DAMAGED, LENGTH, UNFINISHED, digest, next_link, read_chain, segments_in
 from rostra.server.raft.persistence.journal_format import COMMIT, ENTRY, RESET, TRUNC_FROM, DamagedJournal, logged
 from rostra.server.state.engine.actor import read_actor, without_subject
@@ -45,8 +46,9 @@ Line = dict[str, Any]
 
 @dataclass(frozen=True)
 class Query:
-    """A query of the audit log. `directory` is the server's data directory, and `committed` is the server's commit
-    index.
+    """A query of the audit log. `directory` is the server's data directory, and `committed` is the index of the last
+    entry that the server has applied. `descriptions` are those of the existing tokens, and `unwritten` has the index
+    and the hexadecimal note of the entries whose outcomes may not be in the files yet.
 
     The query selects the last `limit` matching entries. A `limit` of 0 selects all of them. The filters `actor`, `kind`
     and `name` match substrings. If `name` is a key, it also matches the commands that change a tree with that key.
@@ -58,17 +60,21 @@ class Query:
     actor: str = ""
     kind: str = ""
     name: str = ""
+    outcome: str = ""
     verify: bool = False
     since_ms: int = 0
     until_ms: int = sys.maxsize
+    descriptions: Mapping[str, str] = field(default_factory=dict)
+    unwritten: Sequence[tuple[int, str]] = ()
 
-    def select(self, index: int, entry: Entry) -> Line | None:
+    def select(self, index: int, entry: Entry, outcome: str = "unknown", description: str = "") -> Line | None:
         """Return an entry's line if the entry matches."""
         if not self.since_ms <= entry.at_ms <= self.until_ms or self.kind not in entry.kind:
             return None
-        if self.actor not in entry.actor and self.actor not in read_actor(entry.actor).subject:
+        names = (entry.actor, read_actor(entry.actor).subject, description)
+        if self.outcome not in ("", outcome) or not any(self.actor in name for name in names):
             return None
-        line = shown(index, entry)
+        line = shown(index, entry, outcome, description)
         if self.name in " ".join(line["On"]) or self._changes_key(entry.kind, entry.args):
             return line
         for number, (kind, args) in enumerate(_parts(entry.args)):
@@ -79,8 +85,8 @@ class Query:
 
     def _changes_key(self, kind: str, args: dict[str, Any]) -> bool:
         """Return whether a command affects the key in `name`, or a key that begins with it."""
-        field, equals, _ = self.name.partition("=")
-        if not kind.startswith(("kv.", "history.undo")) or (equals and field != "key"):
+        label, equals, _ = self.name.partition("=")
+        if not kind.startswith(("kv.", "history.undo")) or (equals and label != "key"):
             return False
         key = self.name.removeprefix("key=")
         if isinstance(prefix := args.get("prefix"), str):
@@ -91,8 +97,8 @@ class Query:
 # -- what is in the segments -------------------------------------------------------------------------------------------
 
 
-def entries(paths: Iterable[Path], committed: int) -> Iterator[tuple[int, Entry]]:
-    """Yield (Raft index, entry) for all committed entries of these segments, in order."""
+def entries(paths: Iterable[Path], committed: int) -> Iterator[tuple[int, int, Entry]]:
+    """Yield (Raft index, position in the batch, entry) for the entries of these segments up to `committed`."""
     waiting: dict[int, bytes] = {}  # appended, but not known to be committed
     for path in paths:
         for kind, index, command in logged(str(path), path.read_bytes(), int(path.name[8:])):
@@ -102,29 +108,31 @@ def entries(paths: Iterable[Path], committed: int) -> Iterator[tuple[int, Entry]
                 for later in [i for i in waiting if i >= index or kind == RESET]:
                     del waiting[later]
             elif kind == COMMIT:
-                yield from _committed(waiting, index)
+                yield from _committed(waiting, min(index, committed))
     yield from _committed(waiting, committed)
 
 
-def _committed(waiting: dict[int, bytes], committed: int) -> Iterator[tuple[int, Entry]]:
+def _committed(waiting: dict[int, bytes], committed: int) -> Iterator[tuple[int, int, Entry]]:
     for index in [i for i in waiting if i <= committed]:
         command = waiting.pop(index)
         if command[:1] == BATCH:
-            for data in msgpack.unpackb(memoryview(command)[1:]):
+            for position, data in enumerate(msgpack.unpackb(memoryview(command)[1:])):
                 with contextlib.suppress(UnknownEntry):  # written by a later version
-                    yield index, decode_entry(data)
+                    yield index, position, decode_entry(data)
 
 
-def shown(index: int, entry: Entry) -> Line:
+def shown(index: int, entry: Entry, outcome: str, description: str) -> Line:
     subject = read_actor(entry.actor).subject
     return {
         "Index": index,
         "At": show_time(entry.at_ms / 1000),
         "Actor": without_subject(entry.actor),
         **({"Subject": subject} if subject else {}),
+        **({"TokenDescription": description} if description else {}),
         "Source": entry.source,
         "Request": f"{entry.client_id}/{entry.sequence}" if entry.client_id else "",
         "Kind": entry.kind,
+        "Outcome": outcome,
         "On": [] if entry.kind == _BEGIN_ACLS else list(_names(entry.args)),
     }
 
@@ -161,14 +169,22 @@ def found(query: Query) -> Iterable[Line]:
     paths = segments_in(server / "audit") + segments_in(server / "raft")
     few = 1 if query.limit else len(paths)
     while True:
-        lines = (query.select(i, entry) for i, entry in entries(paths[-few:] if few else [], query.committed))
-        fitting = filter(None, lines)
+        fitting = _matches(query, paths[-few:] if few else [])
         if not query.limit:
             return fitting
         last = deque(fitting, query.limit)
         if len(last) == query.limit or few >= len(paths):
             return last
         few *= 2
+
+
+def _matches(query: Query, paths: list[Path]) -> Iterator[Line]:
+    recorded = RecordedOutcomes(paths, ((index, bytes.fromhex(note)) for index, note in query.unwritten))
+    descriptions = {**recorded.descriptions, **query.descriptions}
+    for index, position, entry in entries(paths, query.committed):
+        description = descriptions.get(read_actor(entry.actor).accessor, "")
+        if line := query.select(index, entry, recorded.of(index, position), description):
+            yield line
 
 
 # -- whether all is as it was written ----------------------------------------------------------------------------------

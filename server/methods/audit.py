@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from rostra.acl.authorizer import Authorizer
@@ -18,8 +19,9 @@ from rostra.server.raft.persistence.disk import delete
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, handle_stream, method_table
 from rostra.server.state.engine.lookups import Lookups
+from rostra.server.state.engine.outcomes import DESCRIPTION_CHARS_MAX
 from rostra.wire.caller import Caller
-from rostra.wire.errors import Conflict, Internal
+from rostra.wire.errors import Conflict, Internal, Timeout
 from rostra.wire.methods import Done
 from rostra.wire.methods.backup import AUDIT_READ, AUDIT_READ_RANGE, AuditQuery
 from rostra.wire.rpc import ServedBytes
@@ -28,7 +30,9 @@ SEAL_EVERY_S = 60.0
 #: Concurrent readers. Each is a subprocess.
 READERS_MAX = 2
 _PIECE_BYTES = 64 << 10
-_ASKED = ("limit", "actor", "kind", "name", "verify", "since_ms", "until_ms")
+#: How long a query waits for the committed entries to be applied. It omits those that are not.
+_APPLY_WAIT_S = 5.0
+_ASKED = ("limit", "actor", "kind", "name", "outcome", "verify", "since_ms", "until_ms")
 
 
 def _may_read(can: Authorizer, tables: Lookups, args: Arguments) -> bool:
@@ -71,17 +75,15 @@ class Audit:
         """Run `audit/read.py` in a subprocess and stream its output. Raises Conflict, Internal."""
         if self._directory is None:
             raise Conflict("a development server keeps no audit log")
-        raft = self._node.raft
-        query = {name: value for name, value in args.items() if name in _ASKED}
-        query |= {"directory": str(self._directory), "committed": raft.commit_index if raft is not None else 0}
         async with self._readers:
+            query = await self._query(args)
             reader = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", "rostra.server.audit.read"), stdin=subprocess.PIPE, stdout=subprocess.PIPE
             )
             assert reader.stdin is not None
             assert reader.stdout is not None
             try:
-                reader.stdin.write(json.dumps(query).encode())
+                reader.stdin.write(query)
                 reader.stdin.close()
                 while piece := await reader.stdout.read(_PIECE_BYTES):
                     await stream.send_bytes(piece)
@@ -92,3 +94,20 @@ class Audit:
                     reader.kill()
                     await reader.wait()
         return ()
+
+    async def _query(self, args: AuditQuery) -> bytes:
+        """Return the subprocess's input: the query, and what only this process knows."""
+        query: dict[str, object] = {name: value for name, value in args.items() if name in _ASKED}
+        query |= {"directory": str(self._directory), "committed": 0}
+        if (raft := self._node.raft) is not None:
+            with suppress(Timeout):
+                await raft.wait_applied(raft.commit_index, _APPLY_WAIT_S)
+            query["committed"] = raft.applied_index
+            query["unwritten"] = [(index, note.hex()) for index, note in raft.unwritten_notes]
+        tokens = await self._node.read(lambda tables: list(tables.tokens.rows.values()))
+
+        def encoded() -> bytes:
+            query["descriptions"] = {token.accessor: token.description[:DESCRIPTION_CHARS_MAX] for token in tokens}
+            return "".join(json.JSONEncoder().iterencode(query)).encode()  # `dumps` would hold the GIL throughout
+
+        return await asyncio.to_thread(encoded)

@@ -28,8 +28,9 @@ class Applier:
     """Applies committed entries to the state machine.
 
     `apply(proposals)` returns one result per finished proposal. If there are fewer results than proposals, the turn
-    ends, and the others are passed again in the next one. `members_committed(index)` is called for each
-    configuration entry. `perf` is a clock in seconds, and `schedule()` asks the Raft main loop to run again.
+    ends, and the others are passed again in the next one. After an entry's last proposal, `take_note()` returns what
+    the journal stores about its results. `members_committed(index)` is called for each configuration entry. `perf` is
+    a clock in seconds, and `schedule()` asks the Raft main loop to run again.
     """
 
     def __init__(
@@ -40,6 +41,7 @@ class Applier:
         snapshots: Snapshots,
         *,
         apply: Callable[[Sequence[bytes]], Sequence[object]],
+        take_note: Callable[[], bytes],
         members_committed: Callable[[int], None],
         perf: Callable[[], float],
         schedule: Callable[[], None],
@@ -49,6 +51,7 @@ class Applier:
         self._proposals = proposals
         self._snapshots = snapshots
         self._apply = apply
+        self._take_note = take_note
         self._members_committed = members_committed
         self._perf = perf
         self._schedule = schedule
@@ -106,6 +109,7 @@ class Applier:
                 self._partly = (index, proposals, done, results)
                 return False
         self._partly = None
+        self._journal.annotate(index, self._take_note())
         self._proposals.answer(index, results)
         return True
 

@@ -87,6 +87,7 @@ class RaftLog:
         fail_stop: Callable[[str], NoReturn],
         on_log_lost: Callable[[str], None] | None = None,
         retire: Callable[[Path], None] = delete,
+        take_note: Callable[[], bytes] = bytes,
         sync_inline: bool = False,
         disk: Disk | None = None,
         clock: Callable[[], int] = boottime_ns,
@@ -100,6 +101,7 @@ class RaftLog:
         )
         self._membership = Membership(0, tuple(members))
         self._state = state
+        self._take_note = take_note
         self._dial = dial
         self._timing = timing
         self._limits = limits
@@ -231,6 +233,7 @@ class RaftLog:
             proposals,
             snapshots,
             apply=self._state.apply,
+            take_note=self._take_note,
             members_committed=self._on_members_committed,
             perf=self._perf,
             schedule=turns.schedule,
@@ -477,6 +480,10 @@ class RaftLog:
     @property
     def applied_index(self) -> int:
         return self._syncobj.applied_index() if self.run_state.is_running else 0
+
+    @property
+    def unwritten_notes(self) -> list[tuple[int, bytes]]:
+        return self._journal.unwritten_notes
 
     def last_heard_age_s(self) -> float:
         """Return the seconds since this server last heard from a leader, or 0 if it is the leader.

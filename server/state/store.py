@@ -33,6 +33,7 @@ from rostra.server.state.engine.effects import (
 from rostra.server.state.engine.entry import UnknownEntry, read_entry
 from rostra.server.state.engine.evaluation import Evaluation
 from rostra.server.state.engine.lookups import Lookups
+from rostra.server.state.engine.outcomes import APPLIED, REFUSED, WITHOUT_EFFECT, Outcomes
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.signals import Listing
 from rostra.server.state.engine.transaction import Key, Tx, View
@@ -102,6 +103,8 @@ class StoreLookups(Protocol):
 
     def span_checksums(self) -> dict[int, int]: ...
 
+    def take_outcomes(self) -> bytes: ...
+
 
 class Store:
     """The replicated state of one server."""
@@ -132,6 +135,8 @@ class Store:
         #: Commands that this server has decoded already, when it proposed them; see `expect`.
         self._expected: dict[bytes, tuple[Any, ...]] = {}
         self._results: list[Result] = []
+        self._outcomes = Outcomes()
+        self._outcome = WITHOUT_EFFECT  # of the current command, unless it is refused
         self._resume: pacing.Resume | None = None
         #: Set from a command's first pause until its end. Such a command is *large*.
         self.isolation: Isolation | None = None
@@ -201,12 +206,18 @@ class Store:
         """Clear the cache that `expect` fills. Call this when the proposed entries may never be committed."""
         self._expected.clear()
 
+    def take_outcomes(self) -> bytes:
+        """Return a note on what became of the commands since the last call (`engine/outcomes.py`)."""
+        return self._outcomes.take(self.tables.level)
+
     def _apply_entries(self, entries: Sequence[bytes]) -> None:
         for data in entries:
             pacing.renew()
+            self._outcome = WITHOUT_EFFECT
             while (result := self._apply(data)) is None:
                 pacing.pause()
             self._results.append(result)
+            self._outcomes.codes.append(self._outcome if result[0] == "ok" else REFUSED)
             if self.isolation is not None or self._final_effects:
                 break
         if self.isolation is not None:
@@ -360,6 +371,7 @@ class Store:
         if tables is not self.tables:
             self._observe("timeline", self.timeline.note_restore)
         self.tables = self._tx.tables = tables
+        self._outcome = APPLIED
         self.index = index - 1
         self._forget_invalidations(index)
 
@@ -372,6 +384,7 @@ class Store:
 
     def _note_changes(self, changes: list[Any]) -> None:
         done = self._done
+        self._outcome = APPLIED
         is_listed = False
         seed = self.index % SPAN_COMMANDS
         for table, key, _, row in changes:
@@ -384,6 +397,7 @@ class Store:
                 self._span_data += crc32(_pack(change), seed)
         if is_listed:
             self._observe("timeline", self.timeline.note_changes)
+            self._outcomes.note_deleted_tokens(changes)
         if len(done) > _FOLD_ITEMS:
             self._fold()
         changes.clear()

@@ -117,6 +117,7 @@ class RaftRunner:
             fail_stop=self._lifetime.fail,
             on_log_lost=self._refused,
             retire=self._retire,
+            take_note=self._parts.node.store.take_outcomes,
         )
 
     def _role_changed(self, is_leader: bool, leader_id: str | None, term: int) -> None:

@@ -52,11 +52,21 @@ RECOVERY_KEY_SET = Method[NewRecoveryKey, RecoveryKeyStatus](
     "recovery-key.set", OwnServer("a recovery key can only be created on a server's host: run the command there")
 )
 
-AuditQuery = TypedDict(
-    "AuditQuery",
-    {"limit": int, "actor": str, "kind": str, "name": str, "verify": bool, "since_ms": int, "until_ms": int},
-    total=False,
-)
+#: What became of a write in the audit log. Positions are stored on disk.
+OUTCOMES = ("applied", "refused", "without effect", "unknown")
+
+
+class AuditQuery(TypedDict, total=False):
+    limit: int
+    actor: str
+    kind: str
+    name: str
+    outcome: str
+    verify: bool
+    since_ms: int
+    until_ms: int
+
+
 #: Stream the JSON lines that `server/audit/read.py` prints.
 AUDIT_READ = StreamMethod[AuditQuery, Done]("audit.read")
 #: The same. Agents of 0.7.0 call it for a query with a time range.

@@ -6,7 +6,7 @@ from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, not_forwarded
 from rostra.agent.http.time_range import time_range
 from rostra.wire.errors import BadRequest
-from rostra.wire.methods.backup import AUDIT_READ, AUDIT_READ_RANGE, AuditQuery
+from rostra.wire.methods.backup import AUDIT_READ, AUDIT_READ_RANGE, OUTCOMES, AuditQuery
 
 LIMIT = 100
 
@@ -16,6 +16,7 @@ async def audit(request: Request, agent: Agent) -> Response:
 
     Entries never contain KV values or secrets. They form a hash chain whose last line is signed. `name` selects entries
     by a substring of the changed object's name; for a key, it also selects the deletions and rollbacks of its prefixes.
+    An entry's `Outcome` is `applied`, `refused`, `without effect` or `unknown`.
     With `verify`, the response instead reports whether each retained part of the audit log is unmodified. A `-dev`
     server keeps no audit log.
     """
@@ -24,6 +25,10 @@ async def audit(request: Request, agent: Agent) -> Response:
         raise BadRequest(f"limit must be a number, not {limit[:32]!r}")
     actor, kind, name = map(request.query.get, ("actor", "kind", "name"))
     asked = AuditQuery(actor=actor, kind=kind, name=name, limit=int(limit), verify=request.query.has("verify"))
+    if outcome := request.query.get("outcome"):
+        if outcome not in OUTCOMES:
+            raise BadRequest(f"outcome must be one of {', '.join(OUTCOMES)}, not {outcome[:32]!r}")
+        asked["outcome"] = outcome
     if request.query.get("since") or request.query.get("until"):
         asked["since_ms"], asked["until_ms"] = time_range(request)
     method = AUDIT_READ_RANGE if "since_ms" in asked else AUDIT_READ
@@ -37,7 +42,7 @@ ROUTES = not_forwarded(
         "/v1/operator/audit",
         audit,
         at_servers,
-        query=parameters("limit actor kind name verify since until"),
+        query=parameters("limit actor kind name outcome verify since until"),
         streams="answer",
     ),
 )

@@ -3,7 +3,6 @@
 import json
 import os
 from collections.abc import Iterator
-from contextlib import suppress
 
 from rostra.cli.api import path
 from rostra.cli.command import FORMAT, Call, Command, Flag
@@ -32,33 +31,22 @@ def _lines(call: Call, **asked: str | int | None) -> Iterator[bytes]:
 
 
 def _show(call: Call) -> None:
-    asked = {name: call.flags.get(name) or None for name in ("actor", "kind", "name")} | time_range(call)
+    asked = {name: call.flags.get(name) or None for name in ("actor", "kind", "name", "outcome")} | time_range(call)
     found = [json.loads(line) for line in _lines(call, limit=call["n"], **asked)]
     entries = [one for one in found if "End" not in one]
     if call["format"] == "json":
         for one in entries:
             say(as_json(one, ensure_ascii=True))
         return
-    actors = _described_actors(call, {one["Actor"] for one in entries})
-    rows = [[one["At"], _author(one, actors), one["Source"], one["Kind"], " ".join(one["On"])] for one in entries]
-    rows = [list(map(escape, row)) for row in rows]  # also in a pipe: the name of a key must not forge an entry
-    say(columns([["At", "Actor", "From", "Kind", "On"], *rows]) if rows else "No entries match.")
-    if any(one["Kind"].startswith("kv.rollback") for one in entries):
-        note("A rollback is listed even if it was refused. `rostra history list` shows those that took effect.")
+    # In a pipe too: the name of a key must not forge an entry.
+    rows = [list(map(escape, _row(one))) for one in entries]
+    say(columns([["At", "Actor", "From", "Kind", "On", "Outcome"], *rows]) if rows else "No entries match.")
 
 
-def _author(entry: dict[str, str], described: dict[str, str]) -> str:
-    return f"{entry['Actor']} ({entry['Subject']})" if "Subject" in entry else described[entry["Actor"]]
-
-
-def _described_actors(call: Call, actors: set[str]) -> dict[str, str]:
-    """Map each actor to itself, followed by the description of its token if the token still exists."""
-    descriptions = {}
-    if any(" at " in actor for actor in actors):
-        with suppress(Failed):  # ACLs may have been disabled since, or the cluster may lack a leader
-            tokens = call.client.get(path("acl", "tokens"), {"stale": "1"})
-            descriptions = {one["AccessorID"]: f" ({one['Description']})" for one in tokens if one.get("Description")}
-    return {actor: actor + descriptions.get(actor.partition(" at ")[0], "") for actor in actors}
+def _row(entry: dict[str, str]) -> list[str]:
+    name = entry.get("Subject") or entry.get("TokenDescription")
+    author = f"{entry['Actor']} ({name})" if name else entry["Actor"]
+    return [entry["At"], author, entry["Source"], entry["Kind"], " ".join(entry["On"]), entry.get("Outcome", "unknown")]
 
 
 @unwinding_on_stop()
@@ -125,13 +113,14 @@ def _verify_file(call: Call, name: str) -> int:
 
 
 _FILTERS = (
-    Flag("actor", "Only changes by an AccessorID, login subject or node that contains this text."),
+    Flag("actor", "Only changes by an AccessorID, token description, login subject or node that contains this text."),
     Flag("kind", "Only changes whose kind contains this text, such as kv or acl.set."),
     Flag(
         "name",
         "Only changes whose target contains this text, such as key=config/."
         " For a key, this includes the deletions of its prefixes.",
     ),
+    Flag("outcome", 'Only writes with this outcome: applied, refused, "without effect" or unknown.'),
     *TIME_RANGE,
     FORMAT.with_help("Output format. With json, each entry is one line."),
 )
@@ -150,7 +139,7 @@ COMMANDS = {
         _show,
         (Flag("n", "Show only this many of the latest matches. Default: 0, which shows all.", "whole", 0), *_FILTERS),
         http_flags="agent",
-        example="rostra audit search -since=12h -name=key=config/db",
+        example="rostra audit search -since=12h -name=key=config/db -outcome=applied",
     ),
     "export": Command(
         "audit export FILE",

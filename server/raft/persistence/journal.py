@@ -28,6 +28,7 @@ from rostra.server.raft.persistence.journal_format import (
     INDEX_STRUCT,
     META,
     META_STRUCT,
+    NOTE,
     RECORD_BYTES_MAX,
     RESET,
     RESET_STRUCT,
@@ -84,6 +85,8 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         self._forget_lsn = 0  # the last record that may have made an older segment obsolete
 
         self._buffer: list[bytes] = []  # parts of frames
+        self._notes: list[tuple[int, bytes]] = []  # (index, note) of those that wait for the next sync
+        self._syncing_notes: list[tuple[int, bytes]] = []
         self._salt = found.header.salt if found.header is not None else 0
         self._tail = self._segments[-1].end  # offset of the next frame
         self._synced = self._tail  # everything below is on disk
@@ -202,6 +205,11 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
     def is_durable(self) -> bool:
         return self.durable_lsn >= self.lsn
 
+    @property
+    def unwritten_notes(self) -> list[tuple[int, bytes]]:
+        """The index and note of each `annotate` that the files may still lack."""
+        return self._syncing_notes + self._notes
+
     def __len__(self) -> int:
         return len(self._entries)
 
@@ -294,9 +302,14 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
     def getRaftCommitIndex(self) -> int:
         return min(self._commit, self._entries[-1][1])  # H24
 
+    def annotate(self, index: int, note: bytes) -> None:
+        """Add a note on the applied entry `index`. It is written with the next sync, and nothing waits for that."""
+        if note and self._writer is not None:
+            self._notes.append((index, note))
+
     def onOneSecondTimer(self) -> None:
-        """Write the commit index and the durable file offset to disk, if they changed and no other write is pending."""
-        if not self._buffer and self._noted != (self._commit, self._synced):
+        """Write the notes, the commit index and the durable offset, if they are new and no other write is pending."""
+        if not self._buffer and (self._notes or self._noted != (self._commit, self._synced)):
             self._sync()
 
     def _begin_log(self, index: int) -> None:
@@ -342,11 +355,10 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         parts = self._buffer
         offset = self._synced
         # The COMMIT record is made only now, when all earlier writes are known to be durable.
-        note = encode_frame(COMMIT_STRUCT.pack(COMMIT, self._commit, offset), self._tail, self._salt)
-        self._tail += len(note)
+        ending = self._end_write(offset)
         self._noted = None if parts else (self._commit, self._tail)
         self._buffer = []
-        parts.append(note)
+        parts += ending
         end = self._tail
         following = self._next_segment() if end >= self._segment_bytes else None
 
@@ -357,6 +369,16 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
 
         self._is_syncing = True
         self._submit(work, partial(self._synced_up_to, self.lsn, end if following is None else self._tail))
+
+    def _end_write(self, offset: int) -> list[bytes]:
+        """Return the last frames of a write that begins at `offset`: the waiting notes, and a COMMIT record."""
+        self._syncing_notes, self._notes = self._notes, []
+        bodies = [INDEX_STRUCT.pack(NOTE, index) + note for index, note in self._syncing_notes]
+        frames = []
+        for body in (*bodies, COMMIT_STRUCT.pack(COMMIT, self._commit, offset)):
+            frames.append(encode_frame(body, self._tail, self._salt))
+            self._tail += len(frames[-1])
+        return frames
 
     def _next_segment(self) -> tuple[Header, bytes]:
         """Switch to a new segment file, and return its header and its first records.
@@ -461,10 +483,10 @@ class Journal(SyncObjJournal):  # type: ignore[misc]
         try:
             for job in list(self._jobs):  # jobs that the lane has not yet run or reported
                 job.run()
-            if not self._failed and (self._buffer or self._noted is None or self._noted[0] != self._commit):
+            is_noted = self._noted is not None and self._noted[0] == self._commit
+            if not self._failed and (self._buffer or self._notes or not is_noted):
                 offset = self._tail - sum(map(len, self._buffer))
-                note = encode_frame(COMMIT_STRUCT.pack(COMMIT, self._commit, offset), self._tail, self._salt)
-                data = b"".join([*self._buffer, note])
+                data = b"".join([*self._buffer, *self._end_write(offset)])
                 writer.write(offset, data)
                 self.position = (self._segments[-1].number, offset + len(data))
         except Exception:  # these records were never reported as durable

@@ -42,13 +42,15 @@ META = 3
 COMMIT = 4
 BASE = 5
 RESET = 6
+#: The state machine's note on an applied entry. Only the audit log reads it.
+NOTE = 7
 
 HEADER_STRUCT = struct.Struct("<8sIHH")  # magic, format, length of the cluster id, length of the node id
 _POSITION = struct.Struct("<QQ")  # since format 2: segment number, end of the previous segment (0 if none)
 FRAME_STRUCT = struct.Struct("<II")  # length of the body, crc32 of the body
 ENTRY_STRUCT = struct.Struct("<BQQ")  # type, index, term; the command follows
 META_STRUCT = struct.Struct("<BQ")  # type, term; the id voted for follows, empty if none
-INDEX_STRUCT = struct.Struct("<BQ")  # type, index
+INDEX_STRUCT = struct.Struct("<BQ")  # type, index; in a NOTE, the note follows
 COMMIT_STRUCT = struct.Struct("<BQQ")  # type, commit index, offset up to which all of this segment is on disk
 RESET_STRUCT = struct.Struct("<BQQ")  # type, index, term
 _U32 = struct.Struct("<I")
@@ -56,7 +58,7 @@ _U32 = struct.Struct("<I")
 SEGMENT_NAME = re.compile(r"journal-([0-9]{8,})")
 
 #: Matches a possible start of a frame: a length below 16 MiB and a known record type. The checksum decides.
-_FRAME_CANDIDATE = re.compile(rb"(?=.{3}\x00.{4}[\x01-\x06])", re.DOTALL)
+_FRAME_CANDIDATE = re.compile(rb"(?=.{3}\x00.{4}[\x01-\x07])", re.DOTALL)
 
 #: The records that open each segment since format 2, so that older segments can be deleted.
 OPENING_RECORDS = (META, COMMIT, BASE)
@@ -177,7 +179,7 @@ def frames(data: bytes, salt: int) -> Iterator[tuple[int, bytes]]:
 
 
 def logged(path: str, data: bytes, number: int) -> Iterator[tuple[int, int, bytes]]:
-    """Yield (record type, index, command) of each ENTRY, TRUNC_FROM, RESET and COMMIT record of a segment.
+    """Yield (record type, index, command or note) of each ENTRY, TRUNC_FROM, RESET, COMMIT and NOTE of a segment.
 
     This is for reading old segments that the journal no longer uses. Raises DamagedJournal if anything but zeros
     follows the last frame.
@@ -188,6 +190,8 @@ def logged(path: str, data: bytes, number: int) -> Iterator[tuple[int, int, byte
         end = at + FRAME_STRUCT.size + len(body)
         if body[0] in (ENTRY, TRUNC_FROM, RESET, COMMIT):
             yield body[0], INDEX_STRUCT.unpack_from(body)[1], body[ENTRY_STRUCT.size :] if body[0] == ENTRY else b""
+        elif body[0] == NOTE:
+            yield NOTE, INDEX_STRUCT.unpack_from(body)[1], body[INDEX_STRUCT.size :]
     if data[end:].strip(b"\0"):
         raise DamagedJournal(f"{path} is damaged at byte {end}")
 

@@ -17,6 +17,7 @@ from rostra.server.raft.persistence.journal_format import (
     INDEX_STRUCT,
     META,
     META_STRUCT,
+    NOTE,
     OPENING_RECORDS,
     RESET,
     RESET_STRUCT,
@@ -175,7 +176,7 @@ class Replay:
             self.entries[:] = [(NO_OP, index, term)]
             self._rebase(index)
             self._needed = self.commit_index = index
-        else:
+        elif kind != NOTE:
             raise NewerFormat(
                 f"{path}: record type {kind} at byte {at} is of a later release. Nothing was changed. "
                 "Start the release that wrote it, or a later one"

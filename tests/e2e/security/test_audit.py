@@ -75,6 +75,32 @@ def test_search_for_a_key_names_the_token_that_deleted_its_tree(founded: Founded
     assert rostra("audit", "search", "-until=1h").strip() == "No entries match."
 
 
+def test_search_names_the_real_writer_of_a_key_after_its_token_is_deleted(founded):
+    def rostra(*words, token=founded.management):
+        return founded.server.rostra(*words, token=token)
+
+    def search(*flags):
+        lines = map(json.loads, rostra("audit", "search", "-format=json", *flags).out.splitlines())
+        return [(line["TokenDescription"], line["Kind"], line["Outcome"]) for line in lines]
+
+    create = ("acl", "token", "create", "-policy-name=global-management", "-format=json")
+    ann, bob = (json.loads(rostra(*create, f"-description={name}").out) for name in ("Ann's job", "Bob's job"))
+    assert rostra("kv", "put", "contested", "1", token=ann["SecretID"]).status == 0
+    assert rostra("kv", "put", "-cas", "-modify-index=1", "contested", "2", token=bob["SecretID"]).status
+    assert rostra("kv", "delete", "-cas", "-modify-index=1", "contested", token=bob["SecretID"]).status
+    assert rostra("acl", "policy", "create", "-name=global-management", token=bob["SecretID"]).status
+    assert rostra("acl", "token", "delete", f"-id={ann['AccessorID']}").status == 0
+
+    assert search("-name=key=contested", "-outcome=applied") == search("-actor=Ann's")
+    assert search("-actor=Ann's") == [("Ann's job", "kv.set", "applied")]
+    assert search("-actor=Bob's") == [
+        ("Bob's job", "kv.set", "without effect"),
+        ("Bob's job", "kv.delete", "without effect"),
+        ("Bob's job", "acl.set-policy", "refused"),
+    ]
+    assert "outcome must be one of applied, refused" in rostra("audit", "search", "-outcome=ok").err
+
+
 def test_an_entry_names_the_address_of_a_client_that_is_not_on_loopback(founded: Founded) -> None:
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         unreachable = probe.connect_ex(("192.0.2.1", 9))  # nothing is sent

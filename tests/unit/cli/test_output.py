@@ -120,7 +120,7 @@ def test_monitor_escapes_the_log_and_keeps_json_valid(agent, rostra_cli):
 def test_audit_entries_are_escaped(agent, rostra_cli):
     entry = {"At": "now", "Actor": "a", "Source": "s", "Kind": "kv.set", "On": ["key=a\x9b\nb"]}
     agent.on("GET", "/v1/operator/audit", json.dumps(entry).encode() + b"\n")
-    assert rostra_cli("audit", "tail").out.endswith("key=a\\x9b\\nb\n")
+    assert rostra_cli("audit", "tail").out.endswith("key=a\\x9b\\nb  unknown\n")
     assert rostra_cli("audit", "tail", "-format=json").out == json.dumps(entry) + "\n"
 
 

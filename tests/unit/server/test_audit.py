@@ -17,6 +17,7 @@ from rostra.server.raft.persistence.disk import DirectoryDisk
 from rostra.server.raft.persistence.journal import Journal
 from rostra.server.state.access.acl import BeginAcls
 from rostra.server.state.engine.entry import decode_entry
+from rostra.server.state.engine.outcomes import OUTCOMES_LEVEL, Outcomes
 from rostra.server.state.key_value.kv import DeleteTree, SetKey
 from rostra.server.state.key_value.txn import transact
 from tests.support.entries import encode_entry
@@ -24,10 +25,16 @@ from tests.support.entries import encode_entry
 SEGMENT_BYTES = 4096
 
 
+def note_of(index):
+    outcomes = Outcomes()
+    outcomes.codes.append(index % 3)
+    return outcomes.take(OUTCOMES_LEVEL)
+
+
 class Written:
     """A server's directory with a log of `count` writes, of which the journal has deleted what it could."""
 
-    def __init__(self, directory: Path, count: int = 200) -> None:
+    def __init__(self, directory: Path, count: int = 200, noted=lambda index: ()) -> None:
         self.directory = directory
         NodeIdentity.open(directory, "s1", [generate_secret()])
         self.trail = Trail(directory / "server" / "audit", lambda data: signer(directory)(data), lambda: 1.8e9)
@@ -40,6 +47,8 @@ class Written:
             entry = encode_entry(SetKey(f"k/{index}", b"hidden"), cluster_id="c", at_ms=index, actor=f"who-{index % 3}")
             journal.add(b"\0" + msgpack.packb([entry]), index, 1)
             journal.setRaftCommitIndex(index)
+            for applied in noted(index):
+                journal.annotate(applied, note_of(applied))
             journal.onOneSecondTimer()
             journal.start_sync()
         journal.deleteEntriesTo(count - 10)
@@ -79,6 +88,45 @@ def test_segments_that_the_journal_discards_stay_readable(written: Written) -> N
     assert [line["On"] for line in written.ask(limit=3)] == [["key=k/199"], ["key=k/200"], ["key=k/201"]]
     assert len(written.ask(actor="who-1")) == 66
     assert [line["Index"] for line in written.ask(name="k/150", limit=5)] == [150]
+
+
+def test_entries_without_a_note_have_an_unknown_outcome(written):
+    assert {line["Outcome"] for line in written.ask()} == {"unknown"}
+    assert Outcomes().take(OUTCOMES_LEVEL - 1) == b""
+
+
+def test_outcomes_are_found_in_later_segments_after_a_replay_and_before_they_are_written(tmp_path):
+    def noted(index):
+        if index == 150:  # a crash has lost the notes from 100 on, and the start repeats those from 60 on
+            return range(60, 151)
+        return () if 100 <= index < 150 or index > 195 else (index,)
+
+    written = Written(tmp_path, noted=noted)
+    unwritten = [(index, note_of(index).hex()) for index in range(190, 201)]
+
+    outcomes = [line["Outcome"] for line in written.ask(unwritten=unwritten)]
+
+    assert outcomes == [*(("applied", "refused", "without effect")[index % 3] for index in range(2, 201)), "unknown"]
+    assert [line["Index"] for line in written.ask(outcome="refused", limit=2)] == [190, 193]
+
+
+def test_a_note_causes_no_sync_and_no_wait_and_is_written_at_the_close(tmp_path):
+    (tmp_path / "server").mkdir()
+    disk = DirectoryDisk(tmp_path / "server" / "raft", inline=True)
+    journal = Journal.open(disk, cluster_id="c", node_id="n")
+    journal.add(b"\0" + msgpack.packb([encode_entry(SetKey("k", b""), cluster_id="c")]), 2, 1)
+    journal.setRaftCommitIndex(2)
+    journal.start_sync()
+
+    journal.annotate(2, note_of(3))
+
+    assert journal.is_durable
+    assert not journal.start_sync()
+    assert journal.unwritten_notes == [(2, note_of(3))]
+    journal.close()
+    Journal.open(disk, cluster_id="c", node_id="n").close()
+    disk.close()
+    assert [line["Outcome"] for line in found(Query(str(tmp_path), 2))] == ["applied"]
 
 
 def test_a_changed_byte_is_found_and_named(written: Written) -> None:

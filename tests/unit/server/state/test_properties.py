@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from rostra.server.state.discovery.catalog import Deregister, Nodes, NodeServices, Register, ServiceNames
 from rostra.server.state.discovery.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
 from rostra.server.state.engine import snapshot
+from rostra.server.state.engine.outcomes import read_note
 from rostra.server.state.engine.rows import KVRow
 from rostra.server.state.engine.watch_keys import watch_key_hash
 from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
@@ -295,3 +296,20 @@ def test_repeated_entries_change_nothing_however_often_they_come(make_log, comma
         assert apply(often.store, entries[again]).result == results[again]
     assert often.store.hash() == once.store.hash()
     assert often.store.history == once.store.history
+
+
+@pytest.mark.slow
+@settings(deadline=None, max_examples=100)
+@given(histories(all_commands, PRELUDE))
+def test_a_command_is_noted_as_applied_exactly_if_it_changes_a_row(make_log, commands):
+    store = make_log().store
+    store.take_outcomes()
+    for sequence, command in enumerate(commands):
+        entry = encode_entry(as_command(command), cluster_id=store.cluster_id, client=("c", sequence, 0))
+        before = [dict(table.rows) for table in store.tables.all]
+        is_refused = apply(store, entry).result[0] == "err"
+        has_changed = before != [dict(table.rows) for table in store.tables.all]
+        apply(store, entry)  # a retry
+        (first, retry), _ = read_note(store.take_outcomes())
+        assert first == ("refused" if is_refused else "applied" if has_changed else "without effect"), command
+        assert retry == ("refused" if is_refused else "without effect")
