@@ -1,15 +1,16 @@
 """Flows: the traffic counters that proxies report, and their aggregation into statistics.
 
 The proxies at both ends of a call count it. The source's proxy knows the result that its application saw, and how often
-the call was retried. The destination's proxy knows whether the intentions allowed the call. `flow_stats` merges both
-reports into one row, so that no call is counted twice.
+the call was retried. The destination's proxy knows whether the intentions allowed the call. `flow_stats` matches the
+two reports before it groups them, so that each call counts once, however the calls are grouped.
 
 An end at another site is named `peer:SITE/SERVICE`. The site is part of the name, so that no reader, of any version,
 merges it with a local service.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
-from operator import add
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate, pairwise
+from operator import add, attrgetter, sub
 from typing import Any, NamedTuple
 
 from rostra.acl.authorizer import Authorizer
@@ -112,7 +113,10 @@ _SUM_MAX = 1 << 56
 _TEXT_BYTES_MAX = 2300
 _KINDS = [*map(type, Flow("", "", ""))]
 _FAILURES = ("5xx", "failed")
-_BY_PATH = {"method", "route"}
+#: The dimensions that the destination's proxy supplies.
+_OF_DESTINATION = {"decision", "rule", "port", "node"}
+#: The reporter of a flow that was matched from the reports of both ends.
+_BOTH = "both"
 
 
 class FlowQuery(NamedTuple):
@@ -273,7 +277,7 @@ class _Sum:
 
     def take(self, flow: Flow, tally: Tally) -> None:
         self.tally = joined(tally, self.tally)
-        self.flows[flow] = tally
+        self.flows[flow] = joined(tally, self.flows[flow]) if flow in self.flows else tally
         if flow.decision == DENIED:
             self.denied += tally[COUNT]
             self.denied_tries += max(tally[TRIES], tally[COUNT])
@@ -283,60 +287,15 @@ class _Sum:
         self.cut += tally[COUNT] * flow.is_cut
         self.repeated += tally[COUNT] * flow.is_repeated
 
-    def take_ends(self, source: _Sum | None, destination: _Sum | None, *, is_matched: bool) -> None:
-        """Add the counters that a source and its destination reported for the same calls, counting each call once.
-
-        `is_matched` is true if the source's flows have already been matched with the destination's denials, and marked
-        as denied.
-        """
-        if source and destination and destination.tally[COUNT] > 2 * source.tally[TRIES]:
-            source = None  # most calls come from a source that reports nothing, perhaps with a stolen certificate
-        own = source or destination
-        assert own is not None
-        failed = own.failed
-        denied = own.denied
-        if source and destination:
-            self.flows |= destination.flows
-            if next(iter(own.flows)).protocol == "tcp":  # its source does not learn that the application is down
-                failed += destination.failed
-            if destination.denied and not own.denied:
-                denied = destination.denied
-                if is_matched:  # the source has not counted these requests
-                    own.tally[COUNT] += denied
-                    own.tally[TRIES] += destination.denied_tries
-                denied = min(denied, own.tally[COUNT])
-                own.denied_tries = destination.denied_tries
-        self.tally = joined(own.tally, self.tally)
-        self.flows |= own.flows
-        self.failed += min(failed, own.tally[COUNT] - denied)
-        self.denied += denied
-        self.denied_tries += own.denied_tries
-        self.cut += own.cut
-        self.repeated += own.repeated
-
 
 def flow_stats(tallies: Tallies, question: FlowQuery, now_s: float) -> Iterator[dict[str, object]]:
     """Yield the sorted rows of `GET /v1/connect/flows`. Times are Unix milliseconds."""
     fields = [DIMENSIONS[word][0] for word in question.by]
-    end = _end_for(question)
-    refused = {flow: tally for flow, tally in tallies.items() if flow.is_refused_at_source}
-    if refused:
-        tallies = {flow: tally for flow, tally in tallies.items() if flow not in refused}
-    blocked = _blocked_pairs(tallies)
-    if not question.is_live:
-        tallies = _with_denials_matched(tallies, keeps_handshakes=end == DESTINATION or not _BY_PATH & {*question.by})
-    pairs: dict[tuple[Any, ...], dict[str, _Sum]] = {}
-    for flow, tally in of_one_end(tallies, end):
-        if flow.decision == DENIED or not question.only_denied:
-            ends = pairs.setdefault((*(getattr(flow, field) for field in fields), flow.source, flow.destination), {})
-            ends.setdefault(flow.reporter, _Sum()).take(flow, tally)
+    blocked = _blocked_pairs({flow: tally for flow, tally in tallies.items() if not flow.is_refused_at_source})
     rows: dict[tuple[Any, ...], _Sum] = {}
-    for key, ends in pairs.items():
-        rows.setdefault(key[:-2], _Sum()).take_ends(
-            ends.get(SOURCE), ends.get(DESTINATION), is_matched=not question.is_live
-        )
-    for flow, tally in refused.items():
-        rows.setdefault(tuple(getattr(flow, field) for field in fields), _Sum()).take(flow, tally)
+    for flow, tally in _calls(tallies, question):
+        if flow.decision == DENIED or not question.only_denied:
+            rows.setdefault(tuple(getattr(flow, field) for field in fields), _Sum()).take(flow, tally)
     for key in sorted(rows):
         named = {DIMENSIONS[word][1]: value for word, value in zip(question.by, key)}
         seconds = question.ends(now_s) - question.begins(now_s)
@@ -389,80 +348,187 @@ def _blocked_pairs(tallies: Tallies) -> set[tuple[str, str, int]]:
     }
 
 
-def _with_denials_matched(tallies: Tallies, *, keeps_handshakes: bool) -> Tallies:
-    """Return a copy of `tallies` in which the denials that destinations counted are matched with the sources' requests.
-
-    A source's proxy does not learn that an intention denied a request. It sees a 403, a 503 after several refused
-    handshakes, or a TCP connection that closes. Those requests are marked as denied, and the destination's count, which
-    includes retries, is scaled down to the number of requests. A refused handshake has no request path, so matched
-    handshakes are left out unless `keeps_handshakes` is set.
-    """
-    denied = {_pair_of(flow) for flow in tallies if flow.decision == DENIED}
-    found = dict(tallies)
-    of_pair = dict[tuple[str, str, int], list[Flow]]()
-    for flow in tallies:
-        if _pair_of(flow) in denied:
-            of_pair.setdefault(_pair_of(flow), []).append(flow)
-    for flows in of_pair.values():
-        sent = [flow for flow in flows if flow.reporter == SOURCE and not flow.is_cut]
-        allows_none = not any(flow.decision == ALLOWED for flow in flows)
-        # By outcome, method and route. Refused connections have no method or route.
-        denials: dict[tuple[str, ...] | None, list[Flow]] = {}
-        answered: dict[tuple[str, ...] | None, list[Flow]] = {None: []}
-        for flow in flows:
-            if flow.decision == DENIED:
-                request = None if flow.outcome == "failed" else (flow.outcome, flow.method, flow.route)
-                denials.setdefault(request, []).append(flow)
-        for flow in sent:
-            if flow.protocol == "tcp" or flow.outcome in _FAILURES:
-                answered[None].append(flow)
-            else:
-                answered.setdefault((flow.outcome, flow.method, flow.route), []).append(flow)
-        for key, those in denials.items():
-            if _match(found, those, answered.get(key, []), allows_none) and key is None and not keeps_handshakes:
-                for flow in those:
-                    del found[flow]
-    return found
+_Counted = tuple[Flow, Tally]
 
 
-def _match(tallies: Tallies, denials: list[Flow], candidates: list[Flow], allows_none: bool) -> bool:
-    """Mark some of the source's requests as denied, to match the denials that the destination counted.
-
-    `candidates` are the source's flows, and `denials` are the destination's flows. `tallies` holds the counters of
-    both, and is changed in place. Return whether any request was marked. None is marked if the denials far outnumber
-    the source's attempts.
-    """
-
-    def tries_each(flow: Flow) -> float:
-        return max(1.0, tallies[flow][TRIES] / max(1, tallies[flow][COUNT]))
-
-    denied_tries = sum(tallies[flow][COUNT] for flow in denials)
-    tries = sum(tallies[flow][COUNT] * tries_each(flow) for flow in candidates)
-    if not 0 < denied_tries <= 2 * tries:
-        return False
-    # The two ends report at different moments. If nothing was allowed, the source's surplus was denied as well.
-    left = tries if allows_none else float(denied_tries)
-    requests = 0
-    rule = max(denials, key=lambda flow: tallies[flow][LAST]).rule
-    # Refused handshakes are retried and an application's errors usually are not. A denied TCP connection looks "ok".
-    for flow in sorted(candidates, key=lambda flow: (flow.outcome != "ok", -tries_each(flow))):
-        whole = tallies[flow]
-        each = tries_each(flow)
-        if (n := min(whole[COUNT], round(left / each))) <= 0:
-            continue
-        left = left - n * each
-        requests = requests + n
-        its_tries = round(n * each)
-        marked = flow._replace(decision=DENIED, rule=rule)
-        tallies[marked] = joined([whole[FIRST], whole[LAST], n, its_tries, 0, 0, 0], tallies.get(marked))
-        if n == whole[COUNT]:
-            del tallies[flow]
+def _calls(tallies: Tallies, question: FlowQuery) -> Iterator[_Counted]:
+    """Yield flows in which each call counts once. Only a live query can list a call as each end saw it."""
+    by = set(question.by)
+    if question.is_live and by & _OF_DESTINATION:
+        yield from tallies.items()
+        return
+    pairs: dict[tuple[str, str, int], list[_Counted]] = {}
+    for flow, tally in tallies.items():
+        if flow.is_refused_at_source:
+            yield flow, tally
         else:
-            tallies[flow] = [*whole[:COUNT], whole[COUNT] - n, max(0, whole[TRIES] - its_tries), *whole[SENT:]]
-    for flow in denials if 0 < requests < denied_tries else ():
-        whole = tallies[flow]
-        tallies[flow] = [*whole[:COUNT], -(-whole[COUNT] * requests // denied_tries), *whole[TRIES:]]
-    return requests > 0
+            pairs.setdefault((flow.source, flow.destination, flow.time_ms * ("time" in by)), []).append((flow, tally))
+    end = DESTINATION if by & _OF_DESTINATION and "subset" not in by else SOURCE
+    for reports in pairs.values():
+        is_of_one_end = len({flow.reporter for flow, _ in reports}) == 1
+        yield from reports if is_of_one_end else _Matcher(reports, end).calls()
+
+
+class _Matcher:
+    """Matches the calls that a source has sent with those that its destination has received.
+
+    The source's counts decide how many calls there were and how they ended, because only its proxy sees retries and
+    calls that reach no instance. The destination adds its decision, rule, node and port. `end` says whose paths,
+    tries, bytes and latencies are shown.
+
+    How many calls are matched must depend only on sums over all paths, subsets, nodes and ports. Hosts omit the
+    dimensions that a query does not group by, so the totals would otherwise differ between groupings.
+    """
+
+    def __init__(self, reports: list[_Counted], end: str) -> None:
+        self._end = end
+        # The counters of the calls that are not matched yet.
+        self._sent = [(flow, list(tally)) for flow, tally in reports if flow.reporter == SOURCE]
+        self._received = [(flow, list(tally)) for flow, tally in reports if flow.reporter != SOURCE]
+        self._open = {flow for flow, tally in reports if not tally[COUNT] and flow.reporter == end}
+        self._found: list[_Counted] = []
+        # Neither end knows which of several instances belongs to which of several subsets.
+        has_subsets = len({flow.subset for flow, _ in self._sent}) > 1
+        self._knows_node = not has_subsets or len({flow.node for flow, _ in self._received}) == 1
+        self._knows_port = not has_subsets or len({flow.port for flow, _ in self._received}) == 1
+
+    def calls(self) -> Iterator[_Counted]:
+        # If most calls come from a source that reports nothing, perhaps with a stolen certificate, the destination's
+        # counts decide instead.
+        counting_end = DESTINATION if _requests(self._received) > 2 * _tries(self._sent) else SOURCE
+        self._match_denials()
+        allowed = [one for one in self._received if one[0].decision != DENIED]
+        self._match(  # the source of a TCP connection does not learn that the application is down
+            [one for one in self._sent if one[0].outcome == "ok"],
+            [one for one in allowed if one[0].outcome == "failed"],
+        )
+        self._match_equal(self._sent, allowed, attrgetter("outcome", "method", "route"))
+        self._match_equal(self._sent, allowed, attrgetter("outcome"))  # a route may have rewritten the path
+        if counting_end == SOURCE:  # after a timeout or a reset, the two ends see different outcomes
+            unanswered = [one for one in allowed if one[0].outcome in ("failed", CANCELLED)]
+            self._match([one for one in self._sent if one[0].outcome in (*_FAILURES, CANCELLED)], unanswered)
+        yield from self._found
+        for flow, tally in (*self._sent, *self._received):
+            if tally[COUNT] and flow.reporter == counting_end:
+                yield flow, tally
+            elif flow.decision == DENIED and flow.outcome == "failed":
+                continue  # the retries of a refused handshake, which the source has counted as tries
+            elif flow in self._open or (tally[COUNT] and flow.reporter == self._end == DESTINATION):
+                # An open stream, an attempt that was retried, or a call that its source has not reported yet.
+                tries = tally[TRIES] if flow.outcome in _FAILURES else 0
+                yield flow, [*tally[:COUNT], 0, tries, *tally[SENT:]]
+
+    def _match_denials(self) -> None:
+        """Mark the source's requests that the destination has denied.
+
+        A source's proxy does not learn that an intention denied a request. It sees a 403, a 503 after several refused
+        handshakes, or a TCP connection that closes.
+        """
+        allows_none = all(flow.decision != ALLOWED for flow, _ in self._received)
+        sent = _grouped(
+            (one for one in self._sent if not one[0].is_cut),
+            lambda flow: "failed" if flow.protocol == "tcp" or flow.outcome in _FAILURES else flow.outcome,
+        )
+        denied = (one for one in self._received if one[0].decision == DENIED)
+        for outcome, denials in _grouped(denied, attrgetter("outcome")).items():
+            candidates = sent.get(outcome, [])
+            requests, tries, denied_tries = _requests(candidates), _tries(candidates), _requests(denials)
+            if not 0 < denied_tries <= 2 * tries:  # from a source that reports nothing
+                self._found += [(flow, _take(tally, tally[COUNT])) for flow, tally in denials if tally[COUNT]]
+                continue
+            rule = max(denials, key=lambda one: one[1][LAST])[0].rule
+            # A denied TCP connection looks "ok". Refused handshakes are retried, and other errors usually are not.
+            candidates.sort(key=lambda one: (one[0].outcome != "ok", -one[1][TRIES] / max(1, one[1][COUNT])))
+            if outcome == "failed" and not allows_none:
+                tries_each = -(-tries // requests)
+                estimate = max(1, round(denied_tries / tries_each), denied_tries - (tries - requests))
+                self._match(candidates, denials, estimate)
+                continue
+            if outcome != "failed":
+                self._match_equal(candidates, denials, attrgetter("method", "route"))
+            self._match(candidates, denials)
+            if allows_none:  # the two ends report at different moments, so the source's surplus was denied as well
+                self._found += [
+                    (flow._replace(decision=DENIED, rule=rule), [*_take(tally, tally[COUNT])[:SENT], 0, 0, 0])
+                    for flow, tally in candidates
+                    if tally[COUNT]
+                ]
+
+    def _match_equal(self, sent: list[_Counted], received: list[_Counted], key: Callable[[Flow], object]) -> None:
+        groups = _grouped(received, key)
+        for value, those in _grouped(sent, key).items():
+            self._match(those, groups.get(value, []))
+
+    def _match(self, sent: list[_Counted], received: list[_Counted], count_max: int = _SUM_MAX) -> None:
+        """Match as many calls as possible: the first ones of `sent`, and an equal share of each of `received`."""
+        total = min(_requests(sent), _requests(received), count_max)
+        if not total:
+            return
+        waiting = [one for one in reversed(sent) if one[1][COUNT]]
+        shares = _shares([tally[COUNT] for _, tally in received], total, _requests(received))
+        for (there, received_tally), left in zip(received, shares):
+            while left:
+                here, sent_tally = waiting[-1]
+                n = min(left, sent_tally[COUNT])
+                left -= n
+                self._add(here, _take(sent_tally, n), there, _take(received_tally, n))
+                if not sent_tally[COUNT]:
+                    waiting.pop()
+
+    def _add(self, sent: Flow, sent_tally: Tally, received: Flow, received_tally: Tally) -> None:
+        """Record calls that both ends have counted."""
+        is_denied = received.decision == DENIED
+        is_of_destination = self._end == DESTINATION
+        # A refused handshake has no path. `intention suggest` must not learn an allowed path from the source.
+        has_own_path = bool(received.route) if is_denied else is_of_destination
+        path = received if has_own_path else sent
+        flow = sent._replace(
+            reporter=DESTINATION if is_of_destination else _BOTH,
+            outcome="failed" if sent.outcome == "ok" and received.outcome == "failed" else sent.outcome,
+            decision=received.decision,
+            rule=received.rule if is_denied else sent.rule or received.rule,
+            tls=sent.tls and received.tls,
+            port=received.port * self._knows_port,
+            method=path.method,
+            route=path.route,
+            node=received.node * self._knows_node,
+            time_ms=received.time_ms,
+        )
+        if is_denied:
+            self._found.append((flow, [*received_tally[:COUNT], *sent_tally[COUNT:SENT], 0, 0, 0]))
+        else:
+            self._found.append((flow, received_tally if is_of_destination else sent_tally))
+
+
+def _grouped[Key](flows: Iterable[_Counted], key: Callable[[Flow], Key]) -> dict[Key, list[_Counted]]:
+    groups: dict[Key, list[_Counted]] = {}
+    for one in flows:
+        groups.setdefault(key(one[0]), []).append(one)
+    return groups
+
+
+def _requests(flows: list[_Counted]) -> int:
+    return sum(tally[COUNT] for _, tally in flows)
+
+
+def _tries(flows: list[_Counted]) -> int:
+    return sum(max(tally[TRIES], tally[COUNT]) for _, tally in flows if tally[COUNT])
+
+
+def _shares(counts: Sequence[int], part: int, whole: int) -> list[int]:
+    """Multiply each count by `part / whole`, and round so that the errors do not add up."""
+    sums = ((total * part + whole // 2) // whole for total in accumulate(counts, initial=0))
+    return [after - before for before, after in pairwise(sums)]
+
+
+def _take(tally: Tally, n: int) -> Tally:
+    """Remove `n` calls from a tally, and return them with their share of its other counters."""
+    whole = tally[COUNT]
+    taken = list(tally)
+    if n < whole:
+        taken[COUNT:] = [total * n // whole for total in tally[COUNT:BUCKETS]] + _shares(tally[BUCKETS:], n, whole)
+    tally[COUNT:] = map(sub, tally[COUNT:], taken[COUNT:])
+    return taken
 
 
 def of_one_end(tallies: Tallies, end: str) -> Iterable[tuple[Flow, Tally]]:
@@ -484,31 +550,15 @@ def latency_ms(tally: Tally, quantile: float) -> float | None:
     return None
 
 
-def _end_for(question: FlowQuery) -> str:
-    """Return whose reports to use for this query: SOURCE, DESTINATION, or "" for both.
-
-    If the query groups by a dimension that only one end knows, using both ends would count a call in two different
-    rows.
-    """
-    if question.is_live:
-        return ""
-    by = set(question.by)
-    if by & {"decision", "rule", "port", "node"}:
-        return DESTINATION
-    if by & {"subset", "class"}:
-        return SOURCE
-    return ""
-
-
 def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
     tally = row.tally
     reporters = {flow.reporter for flow in row.flows}
     requests = tally[COUNT]
     tries = max(tally[TRIES], tally[COUNT])
     allowed = requests - row.denied
-    allowed_tries = tries - row.denied_tries
+    allowed_tries = max(allowed, tries - row.denied_tries)
     denials = [flow for flow in row.flows if flow.decision == DENIED]
-    timed_by = [one for one in denials if one.reporter == DESTINATION or one.rule.startswith(f"{one.own}: ")] or denials
+    timed_by = [one for one in denials if one.reporter != SOURCE or one.rule.startswith(f"{one.own}: ")] or denials
     failed_ms = [one[LAST] for flow, one in row.flows.items() if flow.decision != DENIED and flow.outcome in _FAILURES]
     return {
         "Protocol": min(flow.protocol for flow in row.flows),
@@ -521,7 +571,7 @@ def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
         "Success": 1 - row.failed / allowed if allowed else None,
         "Tries": tries,
         "ActualRate": tries / seconds,
-        "ActualSuccess": (allowed - row.failed) / max(allowed, allowed_tries) if allowed else None,
+        "ActualSuccess": (allowed - row.failed) / allowed_tries if allowed_tries else None,
         **{f"P{p}Ms": latency_ms(tally, p / 100) for p in (50, 95, 99)},
         "MeanMs": round(tally[TOOK_US] / timed / 1000, 3) if (timed := sum(tally[BUCKETS:])) else None,
         "BytesSent": tally[SENT],
@@ -533,5 +583,5 @@ def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
         "LastFailed": min(max(failed_ms), now_ms) if row.failed else None,
         "First": min(tally[FIRST], tally[LAST], now_ms),
         "Last": min(tally[LAST], now_ms),
-        "CountedBy": "both" if len(reporters) > 1 else min(reporters),
+        "CountedBy": _BOTH if len(reporters) > 1 else min(reporters),
     }

@@ -59,8 +59,10 @@ def _suggest(call: Call) -> None:
     if len(found) > 1 and not call["out"]:
         raise UsageError(f"{len(found)} services were called: name one with -service, or a directory for all with -out")
     note(f"Learned from flows since {min(row['First'] for row in rows)[:16]}Z: rarer callers would be denied")
-    for row in (row for row in rows if not row["Decision"] and row["Source"] != UNKNOWN):
-        gaps.append(f"{row['Source']} => {row['Destination']} is left out: only its source has counted it")
+    decided = {(row["Source"], row["Destination"]) for row in rows if row["Decision"]}
+    for row in rows:
+        if (row["Source"], row["Destination"]) not in decided and row["Source"] != UNKNOWN:
+            gaps.append(f"{row['Source']} => {row['Destination']} is left out: only its source has counted it")
     for entry in found:
         gaps += [
             f"{s['Name']} => {entry['Name']}: {s['Description']}"

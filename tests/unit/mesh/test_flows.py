@@ -3,8 +3,22 @@
 from typing import Any
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
-from rostra.mesh.flows import ALLOWED, DENIED, DESTINATION, SOURCE, Flow, FlowQuery, Tallies, count, flow_stats
+from rostra.mesh.flows import (
+    ALLOWED,
+    CANCELLED,
+    DENIED,
+    DESTINATION,
+    DIMENSIONS,
+    SOURCE,
+    Flow,
+    FlowQuery,
+    Tallies,
+    count,
+    flow_stats,
+)
 
 SENT = Flow(SOURCE, "reports", "api", "http")
 GOT = Flow(DESTINATION, "reports", "api", "http")
@@ -19,7 +33,8 @@ def rows(*calls: tuple[Flow, int, int], by: str = "source,destination", denied: 
     question = FlowQuery(60, tuple(by.split(",")))
     tallies = Tallies()
     for at_ms, (flow, requests, tries) in enumerate(calls, 1000):
-        count(tallies, question.reduced(flow) or flow, (requests, tries, 0, 0, 1000 * requests), at_ms)
+        reduced = (question.reduced(flow) or flow)._replace(node=flow.node * ("node" in question.by))
+        count(tallies, reduced, (requests, tries, 0, 0, (1000 if flow.reporter == SOURCE else 400) * requests), at_ms)
     return list(flow_stats(tallies, question._replace(only_denied=denied), 60.0))
 
 
@@ -76,3 +91,95 @@ def test_denials_of_unreporting_callers_are_shown(served: int) -> None:
     assert row["Requests"] == served + 500
     assert row["Denied"] == 500
     assert row["Success"] == 1
+
+
+def table(*calls: tuple[Flow, int, int], by: str, columns: str = "Requests Failed") -> list[tuple[Any, ...]]:
+    names = [*(DIMENSIONS[word][1] for word in by.split(",")), *columns.split()]
+    return [tuple(row[name] for name in names) for row in rows(*calls, by=by)]
+
+
+OK = SENT._replace(outcome="2xx", subset="v1", node="front", **EXPORT)
+AT_A = SERVED._replace(rule="reports => api", node="a", port=21000)
+AT_B = AT_A._replace(node="b")
+
+
+@pytest.mark.parametrize(
+    ("word", "value"), [("port", 21000), ("node", "a"), ("decision", ALLOWED), ("rule", "reports => api")]
+)
+def test_subsets_are_named_beside_what_only_the_destination_knows(word: str, value: object) -> None:
+    calls = (OK, 7, 7), (OK._replace(subset="v2"), 3, 3), (AT_A, 10, 10)
+    assert table(*calls, by=f"subset,{word}") == [("v1", value, 7, 0), ("v2", value, 3, 0)]
+
+
+def test_instance_of_a_subset_is_not_guessed() -> None:
+    calls = (OK, 7, 7), (OK._replace(subset="v2"), 3, 3), (AT_A, 3, 3), (AT_B, 7, 7)
+    assert table(*calls, by="subset,node,port") == [("v1", "", 21000, 7, 0), ("v2", "", 21000, 3, 0)]
+
+
+def test_calls_that_reached_no_instance_fail_in_every_grouping() -> None:
+    calls = (OK, 97, 97), (OK._replace(outcome="5xx"), 3, 3), (AT_A, 97, 97)
+    assert table(*calls, by="decision,rule") == [("", "", 3, 3), (ALLOWED, "reports => api", 97, 0)]
+    assert table(*calls, by="node,port", columns="Requests Failed MeanMs CountedBy") == [
+        ("a", 21000, 97, 0, 0.4, DESTINATION),
+        ("front", 0, 3, 3, 1.0, SOURCE),
+    ]
+
+
+def test_instance_whose_errors_were_retried_has_tries_without_success() -> None:
+    calls = (OK, 10, 14), (AT_A._replace(outcome="5xx"), 4, 4), (AT_B, 10, 10)
+    assert table(*calls, by="node", columns="Requests Failed Tries ActualSuccess") == [
+        ("a", 0, 0, 4, 0),
+        ("b", 10, 0, 10, 1),
+    ]
+
+
+def test_rewritten_path_counts_once() -> None:
+    calls = (OK._replace(route="/api/export"), 5, 5), (AT_A, 5, 5)
+    assert table(*calls, by="route") == [("/api/export", 5, 0)]
+    assert table(*calls, by="route,decision") == [("/export", ALLOWED, 5, 0)]
+
+
+def test_open_stream_has_one_row() -> None:
+    calls = (OK, 0, 0), (AT_A, 0, 0)
+    assert table(*calls, by="route") == [("/export", 0, 0)]
+    assert table(*calls, by="route,decision") == [("/export", ALLOWED, 0, 0)]
+
+
+@st.composite
+def reports(draw: st.DrawFn) -> tuple[Flow, int, int]:
+    """Generate what one proxy has counted. The two ends need not agree."""
+
+    def one_of[T](*values: T) -> T:
+        return draw(st.sampled_from(values))
+
+    flow = Flow(one_of(SOURCE, DESTINATION), one_of("reports", "reports", "web"), "api", node=one_of("a", "b"))
+    if one_of("http", "http", "tcp") == "http":
+        outcome = one_of("2xx", "4xx", "5xx", "failed", CANCELLED)
+        flow = flow._replace(protocol="http", outcome=outcome, method=one_of("GET", "PUT"), route=one_of("/a", "/b"))
+    else:
+        flow = flow._replace(outcome=one_of("ok", "failed"))
+    requests = draw(st.integers(0, 12))
+    if flow.reporter == SOURCE:
+        flow = flow._replace(subset=one_of("", "v1", "v2"))
+        return one_of(flow, flow, flow, flow.refused("rate limit")), requests, requests * one_of(1, 1, 2, 3)
+    flow = flow._replace(decision=one_of(ALLOWED, DENIED), rule=one_of("default", "* => api"), port=one_of(1, 2))
+    if flow.decision == DENIED and flow.outcome == "failed":  # a handshake
+        flow = flow._replace(method="", route="")
+    return flow, requests, requests
+
+
+#: Without `time`, because the ends are matched within each time slot.
+WORDS = [word for word in DIMENSIONS if word != "time"]
+
+
+@settings(max_examples=150)
+@given(st.lists(reports(), min_size=2, max_size=14), st.sets(st.sampled_from(WORDS), min_size=2), st.booleans())
+def test_all_groupings_have_the_same_totals(calls: list[tuple[Flow, int, int]], words: set[str], denied: bool) -> None:
+    def totals(by: str) -> list[int]:
+        found = rows(*calls, by=by, denied=denied)
+        assert all(0 <= row["Failed"] + row["Denied"] <= row["Requests"] <= row["Tries"] for row in found)
+        return [sum(row[name] for row in found) for name in ("Requests", "Failed", "Denied")]
+
+    of_pairs = totals("source,destination")
+    for by in (*WORDS, ",".join(sorted(words))):
+        assert totals(by) == of_pairs, by
