@@ -68,7 +68,9 @@ class HistoryMethods:
         index, counts = await self._node.own_write(command)
         written_meanwhile = sum(report["counts"]) - sum(counts)
         report["skipped"] = max(0, report["skipped"] + written_meanwhile)
-        report["counts"] = counts
+        # For entries, keep the preview's counts: the command counts the removal of shared fields as a deletion.
+        if written_meanwhile or command.prefix is not None:
+            report["counts"] = counts
         report["undo_index"] = index if any(counts) else 0
         return report
 

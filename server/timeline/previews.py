@@ -20,7 +20,15 @@ from rostra.server.state.history.objects import current_content, fields_of, vers
 from rostra.server.state.history.points import Point, version_at
 from rostra.server.state.history.selection import Selection
 from rostra.server.state.history.steps import ACTIONS, Step, apply_steps, by_destination, count_actions, has_content
-from rostra.server.state.history.undo import CHANGED, ENTRY_CHANGED, LOCKED, PURGED, UndoPlan, last_change
+from rostra.server.state.history.undo import (
+    CHANGED,
+    ENTRY_CHANGED,
+    LOCKED,
+    PURGED,
+    UndoPlan,
+    count_sources,
+    last_change,
+)
 from rostra.server.state.history.versions import CONFIG, EXISTING, KV, POLICY, VersionRow, label, may_read
 from rostra.server.state.mesh.config_entry import whole_entry_row
 from rostra.wire.errors import BadRequest
@@ -34,6 +42,8 @@ _VALUES_BYTES_MAX = 256 << 10
 #: The work of validating one entry.
 _ENTRY_WORK = 64
 _NO_HISTORY = "no-history"
+#: The value of a version without fields: an empty map in msgpack.
+_NO_FIELDS = b"\x80"
 _DETAILS = {
     CHANGED: "changed again at index {}",
     LOCKED: "locked by a session",
@@ -103,15 +113,34 @@ def describe_undo(tables: Tables, plan: UndoPlan, can: Authorizer) -> UndoReport
     elif missing:
         missing = 1  # their number is not this caller's to know
         conflicts.insert(0, _skipped(plan.objects[0].kind, "", _NO_HISTORY, "other objects have no earlier version"))
+    steps = _as_shown(tables, plan.steps)
     return UndoReport(
         at_ms=plan.objects[0].wanted.until_ms,
-        counts=count_actions(plan.steps),
-        changes=list(islice(_changes(plan.steps), LISTED_MAX)),
+        counts=count_actions(steps),
+        changes=list(islice(_changes(steps), LISTED_MAX)),
         conflicts=conflicts[:LISTED_MAX],
         skipped=len(plan.conflicts) + missing,
         error="",
         undo_index=0,
     )
+
+
+def _as_shown(tables: Tables, steps: Sequence[Step]) -> list[Step]:
+    """Return the steps with the actions that users will see.
+
+    The shared fields of a service-intentions entry have the entry's name, but the entry exists as long as it has a
+    source. To add its first shared field, or to remove its last, therefore only changes such an entry.
+    """
+    shown: dict[tuple[str, str], Step] = {}
+    for destination, group in paced(by_destination(steps).items()):
+        deleted, _, created = count_actions(step for step in paced(group) if step.source)
+        sources = count_sources(tables, destination)
+        for step in paced(group):
+            if not step.source and sources and sources + created > deleted:
+                title, value, flags = step.current
+                wanted = step.wanted._replace(value=step.wanted.value or _NO_FIELDS)
+                shown[step.kind, wanted.name] = Step(step.kind, wanted, (title, value or _NO_FIELDS, flags))
+    return [shown.get((step.kind, step.wanted.name), step) for step in paced(steps)]
 
 
 def _skipped(kind: str, name: str, reason: str, detail: str) -> Skipped:

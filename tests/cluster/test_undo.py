@@ -131,6 +131,36 @@ async def test_entries_and_intentions_are_undone_together_and_previews_validate(
         assert "1 created" in await run(hint(await run(hint(done))))
 
 
+async def test_preview_deletes_an_intentions_entry_only_with_its_last_source(tmp_path: Path, cli: Cli) -> None:
+    async with cluster(tmp_path, cli) as (api, run):
+
+        async def preview(path: str) -> dict[str, str]:
+            return {one["Name"]: one["Action"] for one in (await manage(api, "GET", f"rostra/{path}"))["Changes"]}
+
+        entry = {"Kind": "service-intentions", "Name": "db", "Meta": {"team": "data"}}
+        sources = [{"Name": name, "Action": "allow"} for name in ("web", "api")]
+        whole = await write(api, "PUT", "config", entry | {"Name": "cache", "Sources": sources[:1]})
+        assert await preview(f"undo/{whole}") == {"service-intentions/cache": "delete", "web => cache": "delete"}
+        deletion = await write(api, "DELETE", "config/service-intentions/cache")
+        assert await preview(f"undo/{deletion}") == {"service-intentions/cache": "create", "web => cache": "create"}
+
+        await write(api, "PUT", EXACT, {"Action": "allow"})
+        index = await write(api, "PUT", "config", entry | {"Sources": sources})
+        await write(api, "PUT", "connect/intentions/exact?source=batch&destination=db", {"Action": "deny"})
+        assert await preview(f"undo/{index}") == {"service-intentions/db": "change", "api => db": "delete"}
+        assert await preview(f"rollback/config/service-intentions/db?to={index - 1}") == {
+            "service-intentions/db": "change"
+        }
+        shown = await run(f"history undo -preview {index}")
+        assert "1 to delete, 1 to change." in shown
+        assert "change  service-intentions/db" in shown
+        done = await run(hint(shown))
+        assert "1 deleted, 1 changed." in done
+        kept = await manage(api, "GET", "config/service-intentions/db")
+        assert ({one["Name"] for one in kept["Sources"]}, kept.get("Meta")) == ({"web", "batch"}, None)
+        assert "1 changed, 1 created." in await run(hint(done))
+
+
 async def test_undo_refuses_bad_indexes_missing_permissions_and_a_lockout(tmp_path: Path, cli: Cli) -> None:
     async with cluster(tmp_path, cli) as (api, run):
         deny = 'key_prefix "app/secret/" { policy = "deny" }'

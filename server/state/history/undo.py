@@ -104,6 +104,11 @@ def last_change(tables: Tables, step: Step) -> int:
     return tables.versions[step.kind].of_name.get(step.wanted.name, [step.wanted])[-1].until_index
 
 
+def count_sources(tables: Tables, destination: str) -> int:
+    of_peers = tables.peer_intentions.get(destination)
+    return len(tables.intentions_for.get(destination, ())) + len(of_peers.entry["Sources"] if of_peers else ())
+
+
 def _conflict(tables: Tables, step: Step) -> str:
     wanted = step.wanted
     if wanted.is_purged:
@@ -121,9 +126,7 @@ def _fit_entry(tables: Tables, destination: str, steps: list[Step]) -> bool:
     """Return False if the steps would delete shared fields with the last source, or restore one without its `JWT`."""
     shared = shared_after(tables, destination, steps)
     deleted, changed, created = count_actions(step for step in steps if step.source)
-    of_peers = tables.peer_intentions.get(destination)
-    sources = len(tables.intentions_for.get(destination, ())) + len(of_peers.entry["Sources"] if of_peers else ())
-    if shared and sources + created == deleted:
+    if shared and count_sources(tables, destination) + created == deleted:
         return False
     versions = versions_of(tables, INTENTION, intentions_name(destination))
     return "JWT" in shared or not changed + created or not _may_have_had_jwt(versions, steps[0].wanted.until_index)
