@@ -4,11 +4,12 @@ import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 
-from rostra.cli.api import ApiError, Json, path
+from rostra.cli.api import ApiError, Json, Query, path
 from rostra.cli.arguments import text_argument
 from rostra.cli.command import FORMAT, Call, Command, CommandTable, Flag, always, deferred, unsupported
 from rostra.cli.commands.security import auth_method
 from rostra.cli.commands.security.templated_policies import read_templated_policies
+from rostra.cli.commands.shared.entry_writes import cas_query
 from rostra.cli.errors import Failed, UsageError, failing
 from rostra.cli.output import block, columns, note, say, tabbed_json, warn
 from rostra.runtime.parsing.inputs import STDIN, clean_secret, read_secret, read_text
@@ -135,10 +136,19 @@ def _read(call: Call, kind: str) -> None:
         _show(call, kind, answer)
 
 
+def _condition(call: Call) -> dict[str, int]:
+    """Return the query parameters for -cas. Index 0 would mean that the object does not exist. Raises UsageError."""
+    query = cas_query(call)
+    if query.get("cas") == 0:
+        raise UsageError("-cas requires a -modify-index above 0")
+    return query
+
+
 def _delete(call: Call, kind: str) -> None:
+    condition = _condition(call)
     found = _id(call, kind)
     with failing(f"Error deleting {kind} {found!r}"):
-        call.client.put(path("acl", kind, found), method="DELETE").note_warning()
+        call.client.put(path("acl", kind, found), None, condition, method="DELETE").note_warning()
     say(f"{kind.capitalize()} {found!r} deleted successfully".replace("'", '"'))
 
 
@@ -248,6 +258,7 @@ def _create(call: Call, kind: str) -> None:
 
 
 def _update(call: Call, kind: str) -> None:
+    condition = _condition(call)
     given = _given(call, kind)
     appended = _links(call, "append-") if kind != "policy" else {}
     for name in appended:
@@ -264,7 +275,7 @@ def _update(call: Call, kind: str) -> None:
             given[name] = _merge(old.get(name) or [], appended.get(name) or given.get(name) or [])
         cleared = _cleared_fields(call, kind)
         kept = {name: value for name, value in old.items() if name not in ("SecretID", "ExpirationTime", *cleared)}
-        new = _written(call, path("acl", kind, found), {**kept, **given})
+        new = _written(call, path("acl", kind, found), {**kept, **given}, condition)
         _show(call, kind, new)
     if removed := list(_removed(old, new)):
         warn(f"removed from the {kind}: {', '.join(removed)}")
@@ -324,8 +335,8 @@ def _merge(old: list[Json], new: list[Json]) -> list[Json]:
     return [link for link in old if key(link) not in replaced] + new
 
 
-def _written(call: Call, where: str, body: Json) -> Json:
-    answer = call.client.put(where, {name: value for name, value in body.items() if value != []})
+def _written(call: Call, where: str, body: Json, query: Query | None = None) -> Json:
+    answer = call.client.put(where, {name: value for name, value in body.items() if value != []}, query)
     answer.note_warning()
     return dict(json.loads(answer.body))
 
@@ -672,6 +683,11 @@ def _object_commands() -> dict[str, Command]:
         name = () if kind == "token" else (named,)  # a token is not found by its name
         new = _CREATES.get(kind, ())
         new_name = named if kind == "token" else Flag("name", f"Name of the {kind}. Required.")
+        cas = (
+            Flag("cas", f"Change the {kind} only if its ModifyIndex equals -modify-index.", "switch"),
+            Flag("modify-index", f"Expected ModifyIndex for -cas, as `acl {kind} read -meta` shows it.", "whole"),
+        )
+        updating = (*updating, *cas)
         own = _READ_TOKEN if kind == "token" else ()
         found |= {
             f"{kind} create": _command(
@@ -681,7 +697,7 @@ def _object_commands() -> dict[str, Command]:
             f"{kind} update": _command(
                 f"{kind} update", f"Update a {kind}", _update, *ids, _DESCRIPTION, named, *flags, *updating, text=text
             ),
-            f"{kind} delete": _command(f"{kind} delete", f"Delete a {kind}", _delete, *ids, *name),
+            f"{kind} delete": _command(f"{kind} delete", f"Delete a {kind}", _delete, *ids, *name, *cas),
             f"{kind} list": _command(f"{kind} list", f"List every {kind}", _list),
         }
     clone = _command(
