@@ -133,6 +133,19 @@ xds-protos: $(VENV)/.installed-lint
 check-workflows: prerequisites  ## Check the GitHub Actions workflows; needs actionlint
 	actionlint .github/workflows/*.yml
 
+WEB_UI := 'agent/ui/static/*.{js,css}' 'agent/ui/static/views/*.js'
+PRETTIER := .ci/web-ui/node_modules/.bin/prettier --config=.ci/web-ui/prettier.json --log-level=warn
+
+check-web-ui: .ci/web-ui/node_modules  ## Check the web UI with ESLint and Prettier; needs Node.js
+	$</.bin/eslint --config=.ci/web-ui/eslint.config.js agent/ui/static
+	$(PRETTIER) --check $(WEB_UI)
+
+format-web-ui: .ci/web-ui/node_modules  ## Format the web UI with Prettier; needs Node.js
+	$(PRETTIER) --write $(WEB_UI)
+
+.ci/web-ui/node_modules: .ci/web-ui/package-lock.json | prerequisites
+	npm ci --prefix .ci/web-ui --silent --no-audit --no-fund
+
 advisories: compiled  ## List known vulnerabilities of the pinned and bundled packages; OSV=osv.dev's all.zip for PyPI, GIT or Bitnami
 	@$(VENV)/bin/python deploy/advisories.py $(or $(OSV),all.zip)
 
@@ -184,6 +197,7 @@ PROGRAMS += $(call needed_by,deb envoy-deb release,dpkg-deb)
 PROGRAMS += $(call needed_by,release,git)
 PROGRAMS += $(call needed_by,rpm envoy-rpm release,rpmbuild)
 PROGRAMS += $(call needed_by,check-workflows,actionlint)
+PROGRAMS += $(call needed_by,check-web-ui format-web-ui,npm)
 
 prerequisites:
 	@for python in $(wildcard $(VENV)/bin/python $(FULL_VENV)/bin/python); do \

@@ -309,6 +309,17 @@ def _cas(request: Request, named: str) -> dict[str, int] | None:
 # -- warnings ---------------------------------------------------------------------------------------------------------
 
 
+async def lint(request: Request, agent: Agent) -> Response:
+    """Returns the warnings that a write of this entry would get, and writes nothing. An invalid entry gets 400.
+
+    Beyond Consul: Consul checks an entry only when it is written.
+    """
+    entry, faults = await entry_in(request, _body(request))
+    if faults:
+        raise BadRequest(lines(faults[:ERRORS_MAX]))
+    return json_response(await _warnings(request, agent, [entry]))
+
+
 async def warnings_header(request: Request, agent: Agent, entry: Json) -> dict[str, str]:
     """Return the warnings header for a write of this entry."""
     return as_header(await _warnings(request, agent, [entry]))
@@ -340,7 +351,7 @@ _BEFORE_ROUTE_FILTERS = "0.7."
 
 
 async def _warnings_of_entry(request: Request, agent: Agent, entry: Json) -> list[str]:
-    """Return the warnings about an entry that has been written. All reads use the writer's token."""
+    """Return the warnings about an entry. All reads use the writer's token."""
     rows = _rows(request)
     asks_http = "JWT" in entry or any("Permissions" in source for source in entry.get("Sources", ()))
     needs_http = asks_http or bool(unapplied_for_tcp(entry))
@@ -513,6 +524,7 @@ _OF_CHAINS = read_parameters("cached compile-dc explain ns")
 ROUTES = (
     Route("PUT", "/v1/config", put, at_servers, query=parameters("cas ns")),
     Route("PUT", "/v1/config/apply", apply, at_servers, query=parameters()),
+    Route("POST", "/v1/config/lint", lint, at_servers, query=parameters(), only_reads=True),
     Route("GET", "/v1/config/schema/{kind}", schema, anybody, query=parameters()),
     Route("GET", "/v1/config/{entry}", read, at_servers, query=read_parameters("filter ns")),
     Route("DELETE", "/v1/config/{entry}", delete, at_servers, query=parameters("cas ns")),

@@ -24,6 +24,7 @@ PROGRAM_PACKAGES = {
     "dpkg-deb": "dpkg",
     "rpmbuild": "rpm (RHEL: rpm-build)",
     "actionlint": "actionlint (conda-forge)",
+    "npm": "nodejs (conda-forge)",
 }
 OTHER_PYTHON = (
     "install Python %d.%d from your distribution or with `uv python install %d.%d`, so that it is on the PATH, or add"

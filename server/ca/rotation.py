@@ -250,6 +250,11 @@ def hold(ca: Authority, is_paused: bool, forced: Collection[str] = ()) -> Author
     return replace(ca, rotation=ca.rotation._replace(is_paused=is_paused, forced=forced))
 
 
+def older_roots(ca: Authority) -> list[FormerRow]:
+    """Return the previous roots, without those that were rolled back: forced nodes do not know these newer ones."""
+    return [one for one in ca.formers.values() if ca.roots[one.id].create_index < ca.active.create_index]
+
+
 def roll_back(ca: Authority, now_ms: int) -> Authority:
     """Drop the pending root or, if none is pending, reactivate the previous root.
 
@@ -258,9 +263,7 @@ def roll_back(ca: Authority, now_ms: int) -> Authority:
     if ca.rotation.next_id:
         rotation = RotationRow(leaves_end_ms=ca.rotation.leaves_end_ms)
         return replace(_without(ca, {ca.rotation.next_id}), rotation=rotation)
-    # Skip roots that were themselves rolled back: they are newer, and forced nodes do not know them.
-    older = [one for one in ca.formers.values() if ca.roots[one.id].create_index < ca.active.create_index]
-    if not older:
+    if not (older := older_roots(ca)):
         raise Conflict("there is no previous root to roll back to")
     former = max(older, key=lambda one: one.since_ms)
     if not is_valid(ca.roots[former.id], now_ms):

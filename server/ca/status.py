@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from rostra.runtime.clocks.timestamps import show_time
 from rostra.server.ca.issue import is_made_here
-from rostra.server.ca.rotation import CANNOT_SAY, Nodes, lives, stragglers
+from rostra.server.ca.rotation import CANNOT_SAY, Nodes, lives, older_roots, stragglers
 from rostra.server.ca.seal_keys import is_sealed
 from rostra.server.ca.settings import provider_config, settings_of
 from rostra.server.state.engine.rows import RootRow
@@ -38,6 +38,7 @@ class Alarm(NamedTuple):
 class CaStatus(CaHealth):
     Provider: str
     MakesRoots: bool
+    CanRollBack: bool
     Step: str
     Roots: list[dict[str, str]]
     CrossSigned: bool
@@ -64,6 +65,7 @@ def status_of(ca: Authority, nodes: Nodes, alarms: Sequence[Alarm]) -> CaStatus:
     return {
         "Provider": settings_of(ca.config).provider,
         "MakesRoots": is_made_here(ca.active),
+        "CanRollBack": bool(ca.rotation.next_id or older_roots(ca)),
         "Step": step,
         **health_of(alarms),
         "Roots": [_root(ca, root) for root in sorted(ca.roots.values(), key=lambda root: root.create_index)],

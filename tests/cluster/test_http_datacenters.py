@@ -39,6 +39,7 @@ BODIES: dict[str, Any] = {
     "/v1/connect/intentions/exact": {"Action": "allow"},
     "/v1/connect/intentions/explain": _ENTRY,
     "/v1/connect/intentions/lint": _ENTRY,
+    "/v1/config/lint": _ENTRY,
 }
 PARAMETERS = {
     "source": "a",

@@ -10,14 +10,30 @@ const BLOCKING_MAX = 3;
 const RETRY_MS = 2000;
 /** These routes go to the agent's own datacenter, whichever one is shown. */
 const LOCAL_ROUTES = /^(catalog\/datacenters|acl\/(oidc\/.*|logout|token\/self))$/;
-export const CONFLICT = "Someone else changed this after you opened it. Nothing was saved.";
+const TOKEN_IS_GONE = "Your token has expired or was deleted.";
 export const part = encodeURIComponent;
 
 /** The token is kept in session storage. It is never in a URL or a cookie. */
 export const token = () => sessionStorage.getItem("token") ?? "";
 export const keepToken = (secret) => sessionStorage.setItem("token", secret);
 
+/** The error for a write whose check-and-set with `index` has failed. */
+export const conflict = (index) =>
+  new Error(index ? "It was changed after you opened it. Nothing was saved." : "It exists already. Nothing was saved.");
+
+/** The error for a response's text, without the parts that only describe the request's encoding. */
+function refusal(text, status) {
+  const message = text
+    .replace(/^(Bad request: )?(\w+ decoding failed: )?/, "")
+    .replace(/^(.*) \(at (?:Write\[0\]\.?)?(.*)\)$/gm, (_, said, field) =>
+      said.includes(field) ? said : `${field}: ${said}`,
+    );
+  return Object.assign(new Error(message || `The agent responded with status ${status}.`), { status });
+}
+
 async function send(method, path, { body, signal, secret = token() } = {}) {
+  const doubt = ["PUT", "DELETE"].includes(method) ? " The change may have been made: check before you repeat it." : "";
+  const unreachable = () => Promise.reject(new Error(`Cannot reach the agent.${doubt}`));
   const response = await fetch(withQuery(`/v1/${path}`, { dc: !LOCAL_ROUTES.test(path) && site }), {
     method,
     signal,
@@ -25,24 +41,35 @@ async function send(method, path, { body, signal, secret = token() } = {}) {
     // The first header shows that the request is same-origin, even if a reverse proxy has replaced Host.
     headers: { "X-Rostra-Web-UI": "1", ...(secret && { "X-Consul-Token": secret }) },
     cache: "no-store",
-    redirect: "error", // a name with dots and slashes must not lead to another route
-  }).catch(() => Promise.reject(new Error("Cannot reach the agent.")));
+    redirect: "manual", // a name with dots and slashes must not lead to another route
+  }).catch(unreachable);
   const { status, headers } = response;
-  const text = await response.text();
+  if (response.type === "opaqueredirect") {
+    throw refusal('The agent redirected the request. A name cannot have "//", "." or ".." as a part.', 400);
+  }
+  const text = await response.text().catch(unreachable);
   if (response.ok) return { text, headers };
   if (status === 404 && method === "GET") return { text: "", headers };
-  throw Object.assign(new Error(text || `The agent responded with status ${status}.`), { status });
+  if (status !== 403 || !text.includes("ACL not found")) throw refusal(text, status);
+  // As in Consul, this is the response both for the caller's own token and for a missing token, policy or role.
+  const isOfCaller = !path.startsWith("acl/") || path === "acl/token/self" || !(await isValid(secret));
+  if (isOfCaller) throw Object.assign(new Error(TOKEN_IS_GONE), { status, needsLogin: true });
+  if (method === "GET") return { text: "", headers };
+  throw refusal("It no longer exists.", 404);
 }
+
+const isValid = (secret) =>
+  !secret || send("GET", "acl/token/self", { secret }).then(Boolean, (error) => !error.needsLogin);
 
 /** The decoded answer; null where there is no such thing. */
 export async function call(method, path, body, options) {
   const { text, headers } = await send(method, path, { body, ...options });
   const warning = headers.get("X-Rostra-Warning");
-  if (warning) announce(warning);
+  if (warning) warn(warning);
   return text ? JSON.parse(text) : null;
 }
 
-export const announce = (detail) => dispatchEvent(new CustomEvent("announce", { detail }));
+const warn = (detail) => dispatchEvent(new CustomEvent("warning", { detail }));
 
 /** Has all that is shown asked for again. */
 export const refresh = () => dispatchEvent(new Event("refresh"));
@@ -116,6 +143,7 @@ export function useLive(path, options = {}) {
       following.abort();
       removeEventListener("refresh", begin);
     };
+    // eslint-disable-next-line react-hooks/exhaustive-deps -- the options of a path never change
   }, [path]);
   return path && found.path === path ? found : {};
 }
@@ -127,11 +155,19 @@ export function useAsked(path, body) {
   const [found, show] = useState({});
   const question = JSON.stringify([path, body]);
   useEffect(() => {
+    const [path, body] = JSON.parse(question);
     if (!path) return;
     const asking = new AbortController();
     const answered = (what) => asking.signal.aborted || show({ question, ...what });
     const ask = () => call("POST", path, body, { signal: asking.signal });
-    const timer = setTimeout(() => ask().then((data) => answered({ data }), (error) => answered({ error })), 250);
+    const timer = setTimeout(
+      () =>
+        ask().then(
+          (data) => answered({ data }),
+          (error) => answered({ error }),
+        ),
+      250,
+    );
     return () => {
       clearTimeout(timer);
       asking.abort();
@@ -153,9 +189,15 @@ export const cli = (verb, ...words) =>
   ["rostra", verb, ...[site && `-datacenter=${site}`, ...words].filter(Boolean).map(quoted)].join(" ");
 export const piped = (input, command) => `printf %s ${quoted(input)} | ${command}`;
 
+/** KIND/NAME. The API takes the names of fields in any case. */
+export function entryTitle(entry) {
+  const field = (name) => Object.entries(entry).find(([key]) => key.toLowerCase() === name)?.[1] ?? "";
+  return `${field("kind")}/${field("name")}`;
+}
+
 /** For an `Action`: writes or deletes a configuration entry, if it still has the index with which it was read. */
 export function entryChange({ CreateIndex, ModifyIndex = 0, ...entry }, { deletes = false } = {}) {
-  const title = `${entry.Kind}/${entry.Name}`;
+  const title = entryTitle(entry);
   const body = deletes ? { Delete: [title] } : { Write: [entry] };
   const cas = ["-cas", `-modify-index=${ModifyIndex}`];
   return {
@@ -165,8 +207,8 @@ export function entryChange({ CreateIndex, ModifyIndex = 0, ...entry }, { delete
       : piped(JSON.stringify(entry), cli("config write", ...cas, "-")),
     async run() {
       const { Applied, Warnings } = await call("PUT", "config/apply", { ...body, CAS: { [title]: ModifyIndex } });
-      if (!Applied) throw new Error(CONFLICT);
-      Warnings.forEach(announce);
+      if (!Applied) throw conflict(ModifyIndex);
+      Warnings.forEach(warn);
     },
   };
 }

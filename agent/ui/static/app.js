@@ -1,15 +1,17 @@
 // The frame: who is logged in, the menu, and the view that the address names. A view is loaded when it is opened.
 
 import { h, render } from "./vendor/preact.js";
-import { useEffect, useErrorBoundary, useLayoutEffect, useState } from "./vendor/hooks.js";
+import { useErrorBoundary, useLayoutEffect, useState } from "./vendor/hooks.js";
 import { asked, here, site, to } from "./address.js";
 import { token } from "./api.js";
 import { fromConsul } from "./consul.js";
-import { Heading, Problem, cut, html } from "./parts.js";
+import { Heading, Problem, cut, html, loginAddress } from "./parts.js";
 import { askOtherTabs, identify, logOut, me, needsLogin, seesAll } from "./session.js";
 import { LocalOnly, SiteSwitch, Unreachable, findLinks, findSites, isRemote, sites, useCurrentSites } from "./sites.js";
 import * as overview from "./views/overview.js";
 import * as services from "./views/services.js";
+import { UnsavedChanges, loadPage } from "./drafts.js";
+import { Notices } from "./notices.js";
 
 /** Most visits begin at these, which ask for their data before anything is painted. */
 const AT_HAND = { overview, services };
@@ -62,12 +64,11 @@ function switchTheme() {
   localStorage.setItem("theme", dataset.theme);
 }
 
-const loginAddress = () => to("login", { back: asked().back ?? location.pathname + location.search });
-
 function Menu({ view }) {
   useCurrentSites();
-  const shown = VIEWS.filter(([, , , ...needs]) => needs.every((what) => me.may("read", what)))
-    .filter(([name]) => name !== "links" || sites.hasLinks);
+  const shown = VIEWS.filter(([, , , ...needs]) => needs.every((what) => me.may("read", what))).filter(
+    ([name]) => name !== "links" || sites.hasLinks,
+  );
   const { subject } = me; // METHOD:SUB, or METHOD:SUB (EMAIL)
   const user = subject?.match(/ \((\S+)\)$/)?.[1] ?? subject;
   const name = token() ? user || me.self?.Description || me.self?.AccessorID : "Not logged in";
@@ -81,10 +82,12 @@ function Menu({ view }) {
       </div>
       <button class="menu" aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>Menu</button>
       <${SiteSwitch} view=${view} />
-      <nav aria-label="Views">${shown.map(([name, title, icon]) => html`
+      <nav aria-label="Views">${shown.map(
+        ([name, title, icon]) => html`
         <a key=${name} href=${to(name)} aria-current=${name === view ? "page" : null}>
           <svg viewBox="0 0 20 20" aria-hidden="true"><path d=${icon} /></svg>${title}
-        </a>`)}
+        </a>`,
+      )}
       </nav>
       <div class="row who">
         <bdi class="faint" title=${subject}>${cut(who ?? "", 48)}</bdi>
@@ -95,23 +98,17 @@ function Menu({ view }) {
     </header>`;
 }
 
-function Announcements() {
-  const [said, setSaid] = useState([]);
-  useEffect(() => addEventListener("announce", ({ detail }) => {
-    setSaid((all) => [...all, detail]);
-    setTimeout(() => setSaid((all) => all.slice(1)), 6000);
-  }), []);
-  return html`<div class="said" role="status">${said.slice(-4).map((one) => html`<p>${cut(one, 400)}</p>`)}</div>`;
-}
-
 function View({ name, me }) {
   const [{ module, error }, setLoaded] = useState({ module: AT_HAND[name] });
   const [defect] = useErrorBoundary((thrown) => reportError(thrown));
   useLayoutEffect(() => {
-    const loading = module ? null : import(`./views/${name}.js`);
-    loading?.then((module) => setLoaded({ module }), (error) => setLoaded({ error }));
+    const loading = name in AT_HAND ? null : import(`./views/${name}.js`);
+    loading?.then(
+      (module) => setLoaded({ module }),
+      (error) => setLoaded({ error }),
+    );
     document.title = [titleOf(name) ?? "Log in", site, "Rostra"].filter(Boolean).join(" · ");
-  }, []);
+  }, [name]);
   if (error || defect) return html`<${Problem} error=${error ?? defect} />`;
   return module ? h(module.default, { query: asked(), me }) : html`<p class="empty" aria-busy="true">Loading…</p>`;
 }
@@ -149,28 +146,38 @@ function show() {
   const consul = fromConsul(location);
   if (consul) history.replaceState(null, "", consul.address);
   linkedDatacenter = consul?.datacenter ?? linkedDatacenter;
-  if ((asked().dc ?? "") !== site) return location.reload();
+  if ((asked().dc ?? "") !== site) return loadPage(location.href);
   if ((site || linkedDatacenter) && !sites.names) return;
   const datacenter = site || sites.local;
   if (linkedDatacenter !== datacenter && sites.names?.includes(linkedDatacenter)) {
-    return location.replace(here({ dc: linkedDatacenter }));
+    return loadPage(here({ dc: linkedDatacenter }));
   }
   // Without a token, it is not yet known whether the login form comes first.
   if (me.isUnknown && (!token() || !viewInUrl())) return;
   const view = needsLogin() ? "login" : viewInUrl();
   if (!view) document.title = "Page not found · Rostra";
   const subject = `${view} ${asked().name} ${view === "services" && asked().id}`;
-  render(html`
+  render(
+    html`
     <${Menu} view=${view} />
     <main id="main" tabindex="-1">
-      ${datacenter && linkedDatacenter && linkedDatacenter !== datacenter && html`
-        <p class="note warn">The link was for the datacenter ${cut(linkedDatacenter, 64)}. This is ${datacenter}.</p>`}
+      <${Notices} />
+      <${UnsavedChanges} />
+      ${
+        datacenter &&
+        linkedDatacenter &&
+        linkedDatacenter !== datacenter &&
+        html`
+        <p class="note warn">The link was for the datacenter ${cut(linkedDatacenter, 64)}. This is ${datacenter}.</p>`
+      }
       ${isRemote() && view && view !== "login" && html`<${Unreachable} view=${view} me=${me} />`}
       <${Filtered} view=${view} />
       <${Content} view=${view} subject=${subject} />
-      <${Announcements} />
-    </main>`, document.getElementById("page"));
-  if (shownLast && shownLast !== subject) document.getElementById("main").focus();
+    </main>`,
+    document.getElementById("page"),
+  );
+  const isFocusedInside = document.activeElement.closest("main > *");
+  if (shownLast && shownLast !== subject && !isFocusedInside) document.getElementById("main").focus();
   shownLast = subject;
 }
 

@@ -15,7 +15,8 @@ export const isMaintenance = (check) => /^_(node_maintenance$|service_maintenanc
 /** Failures of a node or instance in maintenance mode, and of its sidecar, are planned. `Actual` keeps their status. */
 export function withMaintenance(checks) {
   const planned = new Set(checks.filter(isMaintenance).map((check) => `${check.Node}\n${check.ServiceID}`));
-  const isPlanned = ({ Node, ServiceID, Status }) => Status !== "passing" &&
+  const isPlanned = ({ Node, ServiceID, Status }) =>
+    Status !== "passing" &&
     ["", ServiceID, ServiceID.replace(/-sidecar-proxy$/, "")].some((id) => planned.has(`${Node}\n${id}`));
   const marked = (check) => ({ ...check, Status: "maintenance", Actual: !isMaintenance(check) && check.Status });
   return planned.size ? checks.map((check) => (isPlanned(check) ? marked(check) : check)) : checks;
@@ -65,8 +66,10 @@ const summary = ([Name, rank, Instances, Passing, Mesh, Tags, Maintenance = 0, S
   const Status = [Maintenance ? "maintenance" : "passing", "warning", "critical"][rank];
   return { Name, Status, Instances, Passing, Mesh, Tags, Maintenance, Sources };
 };
-const parse = (answer) => JSON.parse(answer).map(summary)
-  .sort((a, b) => RANKS[b.Status] - RANKS[a.Status] || (a.Name < b.Name ? -1 : 1));
+const parse = (answer) =>
+  JSON.parse(answer)
+    .map(summary)
+    .sort((a, b) => RANKS[b.Status] - RANKS[a.Status] || (a.Name < b.Name ? -1 : 1));
 
 /** The worst first. */
 export const useServices = () => useHealth("internal/page/services?details", parse)[0];

@@ -29,7 +29,8 @@ const clock = (at, step) =>
   step < DAY ? new Date(at).toTimeString().slice(0, 5) : new Date(at).toLocaleDateString("sv").slice(5);
 
 function useWidth() {
-  const [frame, [width, setWidth]] = [useRef(), useState(320)];
+  const frame = useRef();
+  const [width, setWidth] = useState(320);
   useLayoutEffect(() => {
     const observer = new ResizeObserver(([{ contentRect }]) => setWidth(contentRect.width));
     observer.observe(frame.current);
@@ -52,9 +53,10 @@ export function Chart({ title, times, series, format, least = 1, marks = [] }) {
   const y = (value) => HEIGHT - BOTTOM - (value / ticks.at(-1)) * (HEIGHT - TOP - BOTTOM);
   const look = (one, i) => one.tone ?? `series-${i % COLORS}`;
   // "h0" makes a dot of a value without neighbours.
-  const path = ({ values }) => values
-    .map((value, i) => (value == null ? "" : `${values[i - 1] == null ? "M" : "L"}${x(times[i])} ${y(value)}h0`))
-    .join("");
+  const path = ({ values }) =>
+    values
+      .map((value, i) => (value == null ? "" : `${values[i - 1] == null ? "M" : "L"}${x(times[i])} ${y(value)}h0`))
+      .join("");
   function follow({ clientX, currentTarget }) {
     const share = (clientX - currentTarget.getBoundingClientRect().left - LEFT) / (width - LEFT - RIGHT);
     const nearest = Math.round(Math.min(1, Math.max(0, share)) * (times.length - 1));
@@ -65,35 +67,52 @@ export function Chart({ title, times, series, format, least = 1, marks = [] }) {
   const layers = [...series.entries()].sort(([, a], [, b]) => (b.tone === "plain") - (a.tone === "plain"));
   const at = Math.min(pointed ?? Infinity, times.length - 1);
   const intervalOf = (mark) => Math.min(times.length - 1, Math.floor((mark.at - from) / step));
-  const marked = Map.groupBy(marks.filter((mark) => mark.at >= from), intervalOf);
+  const marked = Map.groupBy(
+    marks.filter((mark) => mark.at >= from),
+    intervalOf,
+  );
   const pointedMarks = marked.get(pointed) ?? [];
   return html`
     <figure class="chart" ref=${frame} aria-label=${title}>
       <figcaption><b>${title}</b><span>at ${clock(times[at], step)}</span></figcaption>
       <svg height=${HEIGHT} role="img" aria-label="${title}, ${clock(from, step)} to ${clock(to, step)}"
         onPointerMove=${follow} onPointerLeave=${() => point()}>
-        <g class="values">${ticks.map((value) => html`
+        <g class="values">${ticks.map(
+          (value) => html`
           <line x1=${LEFT} x2=${width - RIGHT} y1=${y(value)} y2=${y(value)} />
-          <text x=${LEFT - 8} y=${y(value) + 4}>${format(value)}</text>`)}
+          <text x=${LEFT - 8} y=${y(value) + 4}>${format(value)}</text>`,
+        )}
         </g>
-        <g class="times">${timeTicks(from, to, Math.max(2, (width - LEFT) / 70)).map((tick) => html`
+        <g class="times">${timeTicks(from, to, Math.max(2, (width - LEFT) / 70)).map(
+          (tick) => html`
           <line x1=${x(tick)} x2=${x(tick)} y1=${y(0)} y2=${y(0) + 4} />
-          <text x=${x(tick)} y=${HEIGHT - 5}>${clock(tick, step)}</text>`)}
+          <text x=${x(tick)} y=${HEIGHT - 5}>${clock(tick, step)}</text>`,
+        )}
         </g>
-        ${[...marked].map(([i, some]) => html`
+        ${[...marked].map(
+          ([i, some]) => html`
           <g class="mark ${some.some((mark) => mark.tone === "bad") ? "bad" : "info"}"
-            transform="translate(${x(times[i])} 0)"><line y1="7" y2=${y(0)} /><polygon points="-5,0 5,0 0,8" /></g>`)}
+            transform="translate(${x(times[i])} 0)"><line y1="7" y2=${y(0)} /><polygon points="-5,0 5,0 0,8" /></g>`,
+        )}
         ${pointed !== undefined && html`<line x1=${x(times[at])} x2=${x(times[at])} y1=${TOP} y2=${y(0)} />`}
         ${layers.map(([i, one]) => html`<path class=${look(one, i)} d=${path(one)} />`)}
-        ${layers.map(([i, one]) => one.values[at] != null && html`
-          <circle class=${look(one, i)} cx=${x(times[at])} cy=${y(one.values[at])} r="3.5" />`)}
+        ${layers.map(
+          ([i, one]) =>
+            one.values[at] != null &&
+            html`
+          <circle class=${look(one, i)} cx=${x(times[at])} cy=${y(one.values[at])} r="3.5" />`,
+        )}
       </svg>
-      <ul class="legend">${series.map((one, i) => html`
-        <li><i class=${look(one, i)} /><bdi>${cut(one.name, 24)}</bdi> <b>${format(one.values[at])}</b></li>`)}
+      <ul class="legend">${series.map(
+        (one, i) => html`
+        <li><i class=${look(one, i)} /><bdi>${cut(one.name, 24)}</bdi> <b>${format(one.values[at])}</b></li>`,
+      )}
       </ul>
       ${marked.size > 0 && !pointedMarks.length && html`<small>▼ Point at a mark to see what changed.</small>`}
-      ${pointedMarks.slice(0, MARKS_MAX).map((mark) => html`
-        <p><small>${time(mark.at)} <bdi>${cut(mark.text, 120)}</bdi></small></p>`)}
+      ${pointedMarks.slice(0, MARKS_MAX).map(
+        (mark) => html`
+        <p><small>${time(mark.at)} <bdi>${cut(mark.text, 120)}</bdi></small></p>`,
+      )}
       ${pointedMarks.length > MARKS_MAX && html`<small>and ${pointedMarks.length - MARKS_MAX} more</small>`}
     </figure>`;
 }

@@ -26,7 +26,7 @@ function service([name, ...rest], query) {
   if (isTab(rest, "instances", "tags")) return to("services", { name });
   if (isTab(rest, "routing", "upstreams", "services")) return to("services", { name, tab: "routing" });
   if (isTab(rest, "topology")) return to("topology", { service: name });
-  if (tab === "intentions") return below.length ? intention(below) : to("intentions", { intentions: name });
+  if (tab === "intentions") return below.length ? intention(below) : to("intentions", { service: name });
   return tab === "instances" && instance(name, below);
 }
 
@@ -73,7 +73,10 @@ const SECTIONS = new Map([
 
 /** Returns {datacenter, address}, or undefined if the URL is not one of Consul's. */
 export function fromConsul({ pathname, search }) {
-  const segments = pathname.replace(/^\/ui\/([_~][^/]+\/)*/, "").split("/").map(decoded);
+  const segments = pathname
+    .replace(/^\/ui\/([_~][^/]+\/)*/, "")
+    .split("/")
+    .map(decoded);
   const [datacenter, section, ...rest] = segments;
   if (section !== "kv" && rest.at(-1) === "") rest.pop();
   const address = SECTIONS.get(section)?.(rest, new URLSearchParams(search));

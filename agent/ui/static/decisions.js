@@ -40,10 +40,16 @@ export function useIntentions() {
   const entries = useLive("config/service-intentions");
   const otherwise = entries.headers?.get("X-Rostra-Default-Intention");
   const found = useMemo(() => {
-    const rows = entries.data?.flatMap((entry) => entry.Sources.map((one) => (
-      { ...one, Source: nameOf(one), Destination: entry.Name, Action: one.Action || L7, needsJwt: Boolean(entry.JWT),
-        Owner: entry.Meta?.["rostra-owner"] }
-    )));
+    const rows = entries.data?.flatMap((entry) =>
+      entry.Sources.map((one) => ({
+        ...one,
+        Source: nameOf(one),
+        Destination: entry.Name,
+        Action: one.Action || L7,
+        needsJwt: Boolean(entry.JWT),
+        Owner: entry.Meta?.["rostra-owner"],
+      })),
+    );
     const byPair = new Map(rows?.map((row) => [keyOf(row.Source, row.Destination), row]));
     const exact = (from, to) => byPair.get(keyOf(from, to));
     function winner(from, to) {

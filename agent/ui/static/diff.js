@@ -59,10 +59,12 @@ export function Diff({ before, after }) {
   const shown = all.flatMap((line, i) => (isNear(i) ? [line] : !i || isNear(i - 1) ? [["⋯", ""]] : []));
   const rest = shown.length - SHOWN_LINES_MAX;
   return html`
-    <pre class="diff">${shown.slice(0, SHOWN_LINES_MAX).map(([sign, line]) => html`
+    <pre class="diff">${shown.slice(0, SHOWN_LINES_MAX).map(
+      ([sign, line]) => html`
       <${ELEMENTS[sign] ?? "span"} class=${{ "-": "bad", "+": "good" }[sign]}>
         ${`${sign} ${visible(cut(line, LINE_CHARS_MAX))}`}
-      <//>`)}
+      <//>`,
+    )}
     </pre>
     ${rest > 0 && html`<p class="note warn">Not shown: ${counted(rest, "more line")}.</p>`}`;
 }

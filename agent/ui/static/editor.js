@@ -1,7 +1,7 @@
 // A text area with syntax highlighting for JSON, HCL and YAML. The colours are a copy of the text, placed behind it.
 
 import { useId } from "./vendor/hooks.js";
-import { html } from "./parts.js";
+import { html, useChecked } from "./parts.js";
 
 /** Longer texts are not highlighted, because each keystroke would redraw them. */
 const HIGHLIGHTED_MAX = 32_768;
@@ -37,8 +37,9 @@ export function parsed(text) {
   }
 }
 
-export function CodeField({ label, value = "", set, rows = 12, isPlain, ...rest }) {
+export function CodeField({ label, value = "", set, rows = 12, isPlain, problem, missing, ...rest }) {
   const id = useId();
+  const [checked, message] = useChecked(id, { value, problem, missing });
   const isColored = !isPlain && value.length <= HIGHLIGHTED_MAX;
   return html`
     <div class="field">
@@ -46,7 +47,8 @@ export function CodeField({ label, value = "", set, rows = 12, isPlain, ...rest 
       <div class=${isColored ? "editor colored" : "editor"}>
         <pre aria-hidden="true">${isColored && highlighted(`${value}\n`)}</pre>
         <textarea id=${id} rows=${rows} value=${value} spellcheck=${false} autocomplete="off"
-          onInput=${(event) => set(event.target.value)} ...${rest} />
+          onInput=${(event) => set(event.target.value)} ...${checked} ...${rest} />
       </div>
+      ${message}
     </div>`;
 }

@@ -96,12 +96,20 @@ function picture(nodes, edges, layout) {
   // In a crowd only the edges with a problem have a label and a link. The table below has them all.
   const marked = (tone) => edges.filter((edge) => edge.tone === tone);
   const told = new Set(crowded ? [...marked("bad"), ...marked("warn")].slice(0, 100) : edges);
-  const rest = Map.groupBy(edges.filter((edge) => !told.has(edge)), (edge) => edge.tone);
-  const groups = Map.groupBy(nodes.filter((node) => node.group), (node) => node.group);
+  const rest = Map.groupBy(
+    edges.filter((edge) => !told.has(edge)),
+    (edge) => edge.tone,
+  );
+  const groups = Map.groupBy(
+    nodes.filter((node) => node.group),
+    (node) => node.group,
+  );
   return html`
     <g>${[...groups].map(([group, members]) => frameOf(group, members, layout))}</g>
-    <g>${[...rest].map(([tone, some]) => html`
-      <path key=${tone} class="crowd ${tone}" d=${some.map((edge) => line(edge, layout)).join("")} />`)}
+    <g>${[...rest].map(
+      ([tone, some]) => html`
+      <path key=${tone} class="crowd ${tone}" d=${some.map((edge) => line(edge, layout)).join("")} />`,
+    )}
     </g>
     <g>${[...told].map((edge) => arrow(edge, layout, crowded))}</g>
     <g>${nodes.map((node) => box(node, layout.places.get(node.id), crowded))}</g>`;
@@ -109,13 +117,16 @@ function picture(nodes, edges, layout) {
 
 /** A node is {id, title, note, tone, href, group}; an edge is {from, to, label, note, tone, width, href, said}. */
 export function Graph({ label, nodes, edges, isLow, children }) {
-  const [frame, view, kept] = [useRef(), useRef(), useRef()];
+  const frame = useRef();
+  const view = useRef();
+  const kept = useRef();
   const [round, setRound] = useState(0);
   const [held, hold] = useState(); // the picture being dragged; new metrics wait until the drag ends
   const drawn = useMemo(() => {
     if (held) return held;
     kept.current = arrange(nodes, edges, kept.current, room());
     return html`<g>${picture(nodes, edges, kept.current)}</g>`;
+    // eslint-disable-next-line react-hooks/exhaustive-deps -- a new round arranges the nodes again
   }, [nodes, edges, round, held]);
   useLayoutEffect(() => {
     const wasNarrow = room() < NARROW_PX;
@@ -123,7 +134,7 @@ export function Graph({ label, nodes, edges, isLow, children }) {
     function fit() {
       if (width === room()) return; // a phone's address bar changes only the height
       width = room();
-      if (wasNarrow !== (width < NARROW_PX)) return rearrange();
+      if (wasNarrow !== width < NARROW_PX) return rearrange();
       // On a phone the frame grows with the graph.
       const box = frame.current.querySelector("svg").getBBox();
       const height = box.height * Math.min(READABLE_SCALE, frame.current.clientWidth / box.width) + 24;
@@ -134,6 +145,7 @@ export function Graph({ label, nodes, edges, isLow, children }) {
     fit();
     addEventListener("resize", fit);
     return () => removeEventListener("resize", fit);
+    // eslint-disable-next-line react-hooks/exhaustive-deps -- only a new arrangement is fitted into the frame
   }, [kept.current]);
   function rearrange() {
     kept.current = null;
@@ -144,9 +156,11 @@ export function Graph({ label, nodes, edges, isLow, children }) {
       onGotPointerCapture=${() => hold(drawn)} onLostPointerCapture=${() => hold()}
       aria-label="${label}. Use the arrow keys to pan, and plus and minus to zoom.">
       <div><svg>
-        <defs>${["plain", "warn", "bad"].map((tone) => html`
+        <defs>${["plain", "warn", "bad"].map(
+          (tone) => html`
           <marker id="tip-${tone}" class=${tone} markerUnits="userSpaceOnUse" markerWidth="10" markerHeight="10"
-            refX="9" refY="5" orient="auto"><path d="M0 0l10 5-10 5z" /></marker>`)}
+            refX="9" refY="5" orient="auto"><path d="M0 0l10 5-10 5z" /></marker>`,
+        )}
         </defs>
         ${drawn}
       </svg></div>

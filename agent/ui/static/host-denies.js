@@ -5,11 +5,18 @@ import { usePolled } from "./api.js";
 import { html, nodeLink } from "./parts.js";
 import { Table } from "./table.js";
 
-const COLUMNS = [["Source", "SourceName"], ["Destination", "DestinationName"], ["Node", "Node", nodeLink]];
+const COLUMNS = [
+  ["Source", "SourceName"],
+  ["Destination", "DestinationName"],
+  ["Node", "Node", nodeLink],
+];
 
 /** Show all host denies, or those of one call. */
 export function HostDenies({ source, destination }) {
-  const found = usePolled(withQuery("connect/host-denies", { source, destination }), 5000).data;
+  const { data: found, error } = usePolled(withQuery("connect/host-denies", { source, destination }), 5000);
+  if (error && !found && !error.needsLogin) {
+    return html`<p class="note warn" role="status">Cannot check whether single hosts deny calls. ${error.message}</p>`;
+  }
   if (!found?.Denies.length) return null;
   return html`
     <${Table} title="Host denies" rows=${found.Denies} columns=${COLUMNS} size=${10}>

@@ -18,14 +18,26 @@ function renamed(name, datacenter) {
 
 function SiteFlows({ dc, since, report }) {
   const { data, error } = useFlows({ dc, since });
-  useEffect(() => report(error ? [] : (data?.Flows ?? []).map((flow) => ({
-    ...flow,
-    Source: renamed(flow.Source, dc),
-    Destination: renamed(flow.Destination, dc),
-    address: withQuery(inSite(dc, "topology"), {
-      source: flow.Source, destination: flow.Destination, since, until: asked().until,
-    }),
-  }))), [data, error]);
+  useEffect(
+    () =>
+      report(
+        error
+          ? []
+          : (data?.Flows ?? []).map((flow) => ({
+              ...flow,
+              Source: renamed(flow.Source, dc),
+              Destination: renamed(flow.Destination, dc),
+              address: withQuery(inSite(dc, "topology"), {
+                source: flow.Source,
+                destination: flow.Destination,
+                since,
+                until: asked().until,
+              }),
+            })),
+      ),
+    // eslint-disable-next-line react-hooks/exhaustive-deps -- reporting renders the parent, which passes a new `report`
+    [data, error],
+  );
   if (error) return html`<p class="note warn">The traffic of ${dc} is missing: ${cut(error.message, 300)}</p>`;
   return html`
     ${data?.FilteredByACLs && html`<p class="note warn">The traffic of ${dc} is filtered by ACLs.</p>`}

@@ -3,8 +3,7 @@
 import { h } from "./vendor/preact.js";
 import { useId, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
-import { asked, here, to, watchNavigation } from "./address.js";
-import { announce, refresh } from "./api.js";
+import { asked, here, to } from "./address.js";
 
 export const html = htm.bind(h);
 
@@ -85,22 +84,37 @@ export const Facts = ({ of }) => html`
   <dl>${Object.entries(of).map(([name, value]) => value && html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 
 export const Tabs = ({ names, chosen }) => html`
-  <nav class="tabs" aria-label="Tabs">${names.map((tab) => html`
-    <a href=${here({ tab, id: "" })} aria-current=${tab === chosen ? "page" : null}>${tab.replace("-", " ")}</a>`)}
+  <nav class="tabs" aria-label="Tabs">${names.map(
+    (tab) => html`
+    <a href=${here({ tab, id: "" })} aria-current=${tab === chosen ? "page" : null}>${tab.replace("-", " ")}</a>`,
+  )}
   </nav>
-  ${asked().tab && !names.includes(asked().tab) && html`
-    <p class="note warn" role="status">This page has no tab "${cut(asked().tab, 64)}".</p>`}`;
+  ${
+    asked().tab &&
+    !names.includes(asked().tab) &&
+    html`
+    <p class="note warn" role="status">This page has no tab "${cut(asked().tab, 64)}".</p>`
+  }`;
 
-export const Problem = ({ error }) => error && html`
+export const loginAddress = () => to("login", { back: asked().back ?? location.pathname + location.search });
+export const LoginLink = () => html`<a href=${loginAddress()}>Log in again</a>`;
+
+export const Problem = ({ error }) =>
+  error &&
+  html`
   <p class="note ${error.isNotice ? "" : error.status === 403 ? "warn" : "bad"}"
-    role=${error.isNotice ? "status" : "alert"}>${cut(error.message, 2000)}</p>`;
+    role=${error.isNotice ? "status" : "alert"}>${cut(error.message, 2000)} ${error.needsLogin && html`<${LoginLink} />`}</p>`;
 
 /** Loads a module when it is first shown, and renders its export `part` with the other props. */
 export function Lazy({ load, part, ...props }) {
   const [module, setModule] = useState({});
+  const loadOnce = useRef(load).current;
   useLayoutEffect(() => {
-    load().then((data) => setModule({ data }), (error) => setModule({ error }));
-  }, []);
+    loadOnce().then(
+      (data) => setModule({ data }),
+      (error) => setModule({ error }),
+    );
+  }, [loadOnce]);
   return html`<${Loaded} of=${module}>${(exported) => h(exported[part], props)}<//>`;
 }
 
@@ -114,17 +128,38 @@ export function Loaded({ of, children }) {
   return html`<${Problem} error=${said} />${isThere ? children(...all.map((one) => one.data)) : waiting}`;
 }
 
-/** A line; with `rows` a text; with `options` a choice among words or [value, label]. */
-export function Field({ label, set, options, value = "", ...rest }) {
+/**
+ * Makes a control invalid while it has a `problem`, which is shown at once. `missing` and the browser's own checks are
+ * shown when the form is to be saved. Returns the control's attributes, and the message.
+ */
+export function useChecked(id, { value, problem, missing }) {
+  const [refusal, setRefusal] = useState();
+  useLayoutEffect(
+    () => document.getElementById(id).setCustomValidity(problem || missing || ""),
+    [id, problem, missing],
+  );
+  const message = problem || (refusal?.value === value && refusal.message);
+  const attributes = {
+    "aria-invalid": message ? true : null,
+    "aria-describedby": message ? `${id}-problem` : null,
+    onInvalid: (event) => problem || setRefusal({ value, message: event.target.validationMessage }),
+  };
+  return [attributes, message && html`<small id="${id}-problem" class="bad">${message}</small>`];
+}
+
+/** A line; with `rows` a text; with `options` a choice among words or [value, label]. `hint` is a mere warning. */
+export function Field({ label, set, options, value = "", problem, missing, hint, isLabelHidden, ...rest }) {
   const id = useId();
+  const [checked, message] = useChecked(id, { value, problem, missing });
   // Browsers apply `autofocus` only while the page loads.
-  useLayoutEffect(() => void (rest.autofocus && document.getElementById(id).focus()), []);
-  const given = { id, value, onInput: (event) => set(event.target.value), autocomplete: "off", ...rest };
+  useLayoutEffect(() => void (rest.autofocus && document.getElementById(id).focus()), [id, rest.autofocus]);
+  const given = { id, value, onInput: (event) => set(event.target.value), autocomplete: "off", ...checked, ...rest };
   const choices = options?.map((one) => [one].flat()).map((one) => html`<option value=${one[0]}>${one.at(-1)}<//>`);
   return html`
     <div class="field">
-      <label for=${id}>${label}</label>
+      <label for=${id} class=${isLabelHidden ? "unseen" : null}>${label}</label>
       ${options ? h("select", given, choices) : h(rest.rows ? "textarea" : "input", { spellcheck: false, ...given })}
+      ${message || (hint && html`<small class="warn">${hint}</small>`)}
     </div>`;
 }
 
@@ -133,69 +168,19 @@ export const Switch = ({ label, on, set }) => html`
     <input type="checkbox" checked=${Boolean(on)} onChange=${(event) => set(event.target.checked)} />${label}
   </label>`;
 
-/** A panel at the side. The browser keeps the focus in it, and Escape closes it. */
-export function Drawer({ title, close, children }) {
-  const dialog = useRef();
-  useLayoutEffect(() => {
-    const opener = document.activeElement;
-    dialog.current.showModal();
-    return () => setTimeout(() => opener?.focus({ preventScroll: true }));
-  }, []);
-  return html`
-    <dialog ref=${dialog} aria-label=${title} onClose=${close}>
-      <div class="head"><h2>${title}</h2><button onClick=${close}>Close</button></div>
-      <div class="stack">${children}</div>
-    </dialog>`;
-}
-
-/** It also shows the command, so that nobody pastes what they have not seen. */
-export function CopyAsCli({ command, disabled, label = "Copy as CLI" }) {
-  const [clicks, setClicks] = useState(0);
+/** It also shows the text, so that nobody pastes what they have not seen. `isValid` may stop it. */
+export function CopyText({ text, disabled, isShown, isValid = () => true, label = "Copy as CLI" }) {
+  const [copied, setCopied] = useState();
+  const [hasWorked, setWorked] = useState(false);
   const shown = useRef();
   useLayoutEffect(() => {
-    if (!clicks) return;
+    if (!copied || !shown.current) return;
     getSelection().selectAllChildren(shown.current);
-    if (document.execCommand("copy")) announce("Copied."); // over plain HTTP a page has no navigator.clipboard
-  }, [clicks]);
+    setWorked(document.execCommand("copy")); // over plain HTTP a page has no navigator.clipboard
+  }, [copied]);
+  const isCopied = Boolean(copied) && copied.text === text;
   return html`
-    <button class="quiet" disabled=${disabled} onClick=${() => setClicks(clicks + 1)}>${label}</button>
-    ${clicks > 0 && html`<pre class="command" ref=${shown}>${command}</pre>`}`;
+    <button type="button" class="quiet" disabled=${disabled} onClick=${() => isValid() && setCopied({ text })}>${label}</button>
+    ${isCopied && hasWorked && html`<small role="status">Copied.</small>`}
+    ${(isShown || isCopied) && html`<pre class="command" ref=${shown}>${text}</pre>`}`;
 }
-
-/**
- * The button of every change. `sure` is a question to confirm first.
- * `done` gets the result of `run`. It is not called if the user has left the editor meanwhile, because it may navigate.
- */
-export function Action({ label, run, command, sure, done, disabled, kind = sure ? "" : "primary" }) {
-  const [{ isBusy, error }, setState] = useState({});
-  const group = useRef();
-  async function act() {
-    if (sure && !confirm(sure)) return;
-    const hasNavigated = watchNavigation();
-    // Neither sign is enough: a filter changes the URL, and a live query may remove the button of what was deleted.
-    const hasLeft = () => hasNavigated() && !group.current;
-    setState({ isBusy: true });
-    try {
-      const result = await run();
-      setState({});
-      announce({ Save: "Saved.", Delete: "Deleted." }[label.split(" ")[0]] ?? "Done.");
-      if (!hasLeft()) done?.(result);
-    } catch (error) {
-      setState({ error });
-      if (hasLeft()) announce(`${label} failed: ${error.message}`);
-    }
-    refresh();
-  }
-  return html`
-    <div class="row action" role="group" aria-label=${label} ref=${group}>
-      <button class=${kind} disabled=${disabled || isBusy} onClick=${act}>${label}</button>
-      <${CopyAsCli} command=${command} disabled=${disabled} label=${sure && `Copy "${label}" as CLI`} />
-      <${Problem} error=${error} />
-    </div>`;
-}
-
-/** Beside a draft whose original has changed. */
-export const Overtaken = ({ reload }) => html`
-  <p class="note warn" role="status">
-    Someone else changed this after you opened it. <button onClick=${reload}>Discard my changes</button>
-  </p>`;

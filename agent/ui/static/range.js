@@ -5,8 +5,14 @@ import { asked, go, here } from "./address.js";
 import { Field, html } from "./parts.js";
 
 const PERIODS = [
-  ["1m", "Last minute"], ["5m", "Last 5 minutes"], ["30m", "Last 30 minutes"], ["1h", "Last hour"],
-  ["6h", "Last 6 hours"], ["24h", "Last 24 hours"], ["7d", "Last 7 days"], ["14d", "Last 14 days"],
+  ["1m", "Last minute"],
+  ["5m", "Last 5 minutes"],
+  ["30m", "Last 30 minutes"],
+  ["1h", "Last hour"],
+  ["6h", "Last 6 hours"],
+  ["24h", "Last 24 hours"],
+  ["7d", "Last 7 days"],
+  ["14d", "Last 14 days"],
 ];
 export const MONTH = [["30d", "Last 30 days"]];
 const UNITS_MS = { s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };

@@ -2,6 +2,7 @@
 
 import { call, keepToken, token } from "./api.js";
 import { to } from "./address.js";
+import { discardAllDrafts, draftTitles, loadPage } from "./drafts.js";
 
 /** Until the agent has responded, nothing is assumed to be readable. */
 export let me = { may: () => false, readsAll: {}, hasAcls: true, isUnknown: true };
@@ -45,10 +46,18 @@ export function askOtherTabs() {
 function forget() {
   for (const name of ["made-here", "anonymous"]) sessionStorage.removeItem(name);
   keepToken("");
-  location.assign(to("login"));
+  loadPage(to("login"), { replace: false });
+}
+
+async function mayDiscardDrafts() {
+  const { isConfirmed } = await import("./confirm.js");
+  const findDependents = async () => draftTitles().map((title) => `You have unsaved changes to ${title}.`);
+  return isConfirmed({ verb: "Log out", object: "now", effect: "This discards your unsaved changes.", findDependents });
 }
 
 export async function logOut() {
+  if (draftTitles().length && !(await mayDiscardDrafts())) return;
+  discardAllDrafts();
   localStorage.setItem("fresh-login", "yes");
   // A pasted token may be in use elsewhere, so only a token from single sign-on is deleted.
   if (sessionStorage.getItem("made-here")) await call("POST", "acl/logout").catch(() => {});
@@ -62,7 +71,7 @@ tabs.onmessage = ({ data: { wants, secret, madeHere, loggedOut } }) => {
   } else if (secret && !token() && needsLogin() && !/^\/ui\/(login|oidc)/.test(location.pathname)) {
     keepToken(secret);
     if (madeHere) sessionStorage.setItem("made-here", madeHere);
-    location.reload();
+    loadPage(location.href);
   } else if (loggedOut && loggedOut === token()) {
     forget();
   }

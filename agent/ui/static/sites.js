@@ -4,6 +4,7 @@ import { useEffect } from "./vendor/hooks.js";
 import { site, withQuery } from "./address.js";
 import { call, refresh, usePolled } from "./api.js";
 import { Field, Heading, cut, html } from "./parts.js";
+import { loadPage } from "./drafts.js";
 
 /** `local` is the agent's own datacenter. `names` lists all that can be chosen, once they are known. */
 export const sites = { local: undefined, names: undefined, hasLinks: false };
@@ -15,7 +16,10 @@ function setSites(names) {
   sites.hasLinks ||= names.length > 1;
 }
 
-export const findSites = () => call("GET", "catalog/datacenters").catch(() => []).then(setSites);
+export const findSites = () =>
+  call("GET", "catalog/datacenters")
+    .catch(() => [])
+    .then(setSites);
 
 /** Keeps `sites` current after `findSites`, and renders the calling component again when they change. */
 export function useCurrentSites() {
@@ -34,7 +38,7 @@ export const inSite = (name, view) => withQuery(`/ui/${view}`, { dc: name !== si
 export function SiteSwitch({ view }) {
   const names = [...new Set([...(sites.names ?? []), site].filter(Boolean))];
   if (names.length < 2) return null;
-  const choose = (name) => location.assign(inSite(name, view && view !== "login" ? view : "overview"));
+  const choose = (name) => loadPage(inSite(name, view && view !== "login" ? view : "overview"), { replace: false });
   return html`<${Field} label="Datacenter" value=${site || sites.local} options=${names.sort()} set=${choose} />`;
 }
 
@@ -48,9 +52,11 @@ export function Unreachable({ view, me }) {
     <p class="note bad" role="alert">
       <b>Cannot reach the datacenter ${cut(site, 64)}.</b> ${cut(error.message, 300).replace(/\.$/, "")}.
       ${" "}Any data below is its last known state.${" "}
-      ${me.may("read", "operator") && sites.hasLinks
-        ? html`<a href=${inSite(sites.local, "links")}>Show the links of ${sites.local}</a>`
-        : html`<a href=${inSite(sites.local, view)}>Return to ${sites.local}</a>`}
+      ${
+        me.may("read", "operator") && sites.hasLinks
+          ? html`<a href=${inSite(sites.local, "links")}>Show the links of ${sites.local}</a>`
+          : html`<a href=${inSite(sites.local, view)}>Return to ${sites.local}</a>`
+      }
     </p>`;
 }
 

@@ -2,18 +2,38 @@
 
 import { useState } from "./vendor/hooks.js";
 import { amend, asked } from "./address.js";
-import { Card, Loaded, html, number, text } from "./parts.js";
+import { Card, Loaded, html, number, text, time } from "./parts.js";
 
 let collator; // it is slow to make, and a first view needs none
 const flat = (value) => (Array.isArray(value) ? value.join("; ") : String(value ?? ""));
 const valueOf = ([title, field = title], row) => (typeof field === "function" ? field(row) : row[field]);
-const compare = (a, b) =>
-  typeof a === "number" && typeof b === "number" ? a - b : collator.compare(flat(a), flat(b));
+const compare = (a, b) => (typeof a === "number" && typeof b === "number" ? a - b : collator.compare(flat(a), flat(b)));
+
+/** The text of a rendered cell. */
+function textOf(node) {
+  if (Array.isArray(node)) return node.map(textOf).join("");
+  return typeof node === "object" ? textOf(node?.props.children ?? "") : typeof node === "boolean" ? "" : (node ?? "");
+}
+
+/** What a filter finds in a cell: what it shows, and the whole of a text that it shortens. */
+function searchable(column, row) {
+  const value = valueOf(column, row);
+  const [, , show] = column;
+  const isConverted = show && (typeof value === "number" || show === time);
+  return `${textOf((show ?? text)(value, row))} ${isConverted ? "" : flat(value)}`.replaceAll("\u00a0", " ");
+}
+
+/** Gives a cell's renderer the unit of its values, which an export adds to the title. */
+export const inUnit = (unit, show) => Object.assign(show, { unit });
+const exportedTitle = ([title, , show]) => (show?.unit ? `${title} (${show.unit})` : title);
 
 function chosen(rows, columns, filter, order) {
   const words = filter.toLowerCase().split(" ").filter(Boolean);
   const fits = (row) => {
-    const line = columns.map((column) => flat(valueOf(column, row))).join(" ").toLowerCase();
+    const line = columns
+      .map((column) => searchable(column, row))
+      .join(" ")
+      .toLowerCase();
     return words.every((word) => line.includes(word));
   };
   const kept = words.length ? rows.filter(fits) : rows;
@@ -25,23 +45,33 @@ function chosen(rows, columns, filter, order) {
 
 /** A spreadsheet would run a text that begins like a formula. */
 const csvCell = (value) =>
-  typeof value === "number" ? value : `"${flat(value).replace(/^\s*[=+\-@]/, "'$&").replaceAll('"', '""')}"`;
+  typeof value === "number"
+    ? value
+    : `"${flat(value)
+        .replace(/^\s*[=+\-@]/, "'$&")
+        .replaceAll('"', '""')}"`;
 
 const FORMATS = {
   CSV: (titles, rows) => [titles, ...rows].map((row) => `${row.map(csvCell)}\r\n`).join(""),
   JSON: (titles, rows) =>
-    JSON.stringify(rows.map((row) => Object.fromEntries(titles.map((title, i) => [title, row[i] ?? null]))), null, 2),
+    JSON.stringify(
+      rows.map((row) => Object.fromEntries(titles.map((title, i) => [title, row[i] ?? null]))),
+      null,
+      2,
+    ),
 };
 
 export function Exports({ name, columns, rows }) {
   function save(format) {
     const values = rows.map((row) => columns.map((column) => valueOf(column, row)));
-    const href = URL.createObjectURL(new Blob([FORMATS[format](columns.map(([title]) => title), values)]));
+    const href = URL.createObjectURL(new Blob([FORMATS[format](columns.map(exportedTitle), values)]));
     Object.assign(document.createElement("a"), { href, download: `${name}.${format.toLowerCase()}` }).click();
     setTimeout(() => URL.revokeObjectURL(href), 60_000);
   }
-  return Object.keys(FORMATS).map((format) => html`
-    <button class="quiet" title="Export all rows" onClick=${() => save(format)}>${format}</button>`);
+  return Object.keys(FORMATS).map(
+    (format) => html`
+    <button class="quiet" title="Export all rows" onClick=${() => save(format)}>${format}</button>`,
+  );
 }
 
 function Header({ title, order, sort }) {
@@ -53,8 +83,9 @@ function Header({ title, order, sort }) {
 /**
  * A column is [title, field or (row) => value, (value, row) => what is shown]; the title alone will do.
  * `of`: the answers that `rows` are made of. `actions`: (row) => a last cell, which is not exported.
+ * `keyOf`: (row) => its identity, so that a control stays with its row when the rows move.
  */
-export function Table({ title, of = [], rows, columns, actions, empty = "None.", size: least = 25, children }) {
+export function Table({ title, of = [], rows, columns, actions, keyOf, empty = "None.", size: least = 25, children }) {
   const name = title.toLowerCase().replaceAll(" ", "-");
   const { [name]: filter = "", [`${name}-by`]: order = "" } = asked();
   const sizes = [least, 100, 500];
@@ -66,25 +97,33 @@ export function Table({ title, of = [], rows, columns, actions, empty = "None.",
     setStart(0);
     amend({ [parameter]: value });
   };
-  const tools = rows?.length > 0 && html`
+  const tools =
+    rows?.length > 0 &&
+    html`
     <input type="search" placeholder="Filter" aria-label="Filter ${title}" value=${filter}
       onInput=${(event) => change(name, event.target.value)} />
     <${Exports} name=${name} columns=${columns} rows=${all} />`;
   const body = () => html`
     <div class="scrolls"><table aria-label=${title}>
       <thead><tr>
-        ${columns.map(([one]) => html`
-          <${Header} title=${one} order=${order} sort=${(by) => change(`${name}-by`, by)} />`)}
+        ${columns.map(
+          ([one]) => html`
+          <${Header} title=${one} order=${order} sort=${(by) => change(`${name}-by`, by)} />`,
+        )}
         ${actions && html`<th scope="col"><span class="unseen">Actions</span></th>`}
       </tr></thead>
-      <tbody>${all.slice(start, start + size).map((row) => html`
-        <tr>
+      <tbody>${all.slice(start, start + size).map(
+        (row) => html`
+        <tr key=${keyOf?.(row)}>
           ${columns.map((column) => html`<td>${(column[2] ?? text)(valueOf(column, row), row)}</td>`)}
           ${actions && html`<td>${actions(row)}</td>`}
-        </tr>`)}
+        </tr>`,
+      )}
       </tbody>
     </table></div>
-    ${all.length > least && html`
+    ${
+      all.length > least &&
+      html`
       <div class="row pages">
         <span>${number(start + 1)}–${number(Math.min(all.length, start + size))} of ${number(all.length)}</span>
         <select aria-label="Rows per page of ${title}" value=${size}
@@ -93,7 +132,8 @@ export function Table({ title, of = [], rows, columns, actions, empty = "None.",
         </select>
         <button disabled=${!start} onClick=${() => setStart(start - size)}>Previous</button>
         <button disabled=${start + size >= all.length} onClick=${() => setStart(start + size)}>Next</button>
-      </div>`}`;
+      </div>`
+    }`;
   const nothing = () => html`<p class="empty">${rows?.length ? "No rows match the filter." : empty}</p>`;
   return html`
     <${Card} title=${title} tools=${tools}><${Loaded} of=${of}>${all.length ? body : nothing}<//>${children}<//>`;

@@ -63,6 +63,7 @@ READS = (
     *reads(None, "rostra/changes/kv/$prefix"),
     Case(post("acl/templated-policy/preview/$templated_policy_name", Name="$service"), is_read=True),
     Case(post("connect/intentions/explain?source=$source&destination=$small_service", _INTENTIONS), is_read=True),
+    Case(post("config/lint", _INTENTIONS), is_read=True),
     Case(post("connect/intentions/lint", _INTENTIONS), is_read=True),
     Case(post("connect/flows/simulate", _NEW_DEFAULTS), is_read=True),
     Case(put("agent/service/register/preview", Name="$service"), is_read=True),

@@ -8,7 +8,6 @@ strings and values, without the overhead of the file's encoding.
 """
 
 import base64
-import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
@@ -52,7 +51,7 @@ def _save(call: Call) -> None:
         saved = look(file)
         if file is not output:
             file.seek(0)
-            shutil.copyfileobj(file, output)
+            output.writelines(iter(lambda: file.read(1 << 20), b""))
     teller(where)(f"Saved and verified snapshot to index {saved.origin.at_index}")
     note(f"{where}: {saved.bytes} bytes, {saved.rows}")
     if saved.recovery is not None:

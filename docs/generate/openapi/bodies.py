@@ -106,7 +106,7 @@ def requests(schemas: Schemas) -> dict[str, tuple[str, Json]]:
     return {
         **each_route((JSON, query), "POST query, PUT query/{query}"),
         **each_route((BYTES, BINARY), "PUT kv/{key}, PUT event/fire/{name}, PUT snapshot, PUT snapshot/preview"),
-        **each_route((JSON, entry), "PUT config"),
+        **each_route((JSON, entry), "PUT config, POST config/lint"),
         **each_route((JSON, draft), "POST connect/intentions/explain, POST connect/intentions/lint"),
         **each_route((JSON, overrides), "POST discovery-chain/{service}"),
         **each_route((JSON, changes), "PUT config/apply, POST connect/flows/simulate"),

@@ -32,8 +32,8 @@ TYPES = {
     **each(
         STRING,
         "accessor acquire actor address at authmethod by compile-dc cursor dc destination filter format hash host id"
-        " keep kind loglevel method name near node note ns order path peer policy proxy reason release resource role"
-        " segment separator service servicename since site source source-type to token type until uses",
+        " keep kind loglevel method name near node note ns order outcome path peer policy proxy reason release"
+        " resource role segment separator service servicename since site source source-type to token type until uses",
     ),
     "force": PRESENT,
     "mesh": _one_of(" ".join(MESH_SELECTIONS)),

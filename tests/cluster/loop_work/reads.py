@@ -187,6 +187,7 @@ EXAMPLES = [
         method="POST",
         body={"Kind": "service-intentions", "Name": "web", "Sources": [{"Name": "a", "Action": "deny"}]},
     ),
+    Read("config/lint", method="POST", body={"Kind": "service-resolver", "Name": "web", "Subsets": {"v1": {}}}),
     Read("operator/keyring", "node-", status=500),  # as in Consul without gossip encryption
     Read("internal/federation-state/dc1", "No mesh gateway", status=404),
     *large("svc-", "agent/connect/proxy/proxy"),

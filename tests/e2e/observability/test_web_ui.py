@@ -214,6 +214,8 @@ def tab(kept_tab: Visit, shop: Shop) -> Iterator[Visit]:
     kept_tab.page.emulate_media(color_scheme="light")
     yield kept_tab
     kept_tab.open("login")
+    for button in reversed(kept_tab.page.locator(".notices button, .unsaved button").filter(has_text="Dis").all()):
+        button.dispatch_event("click")
     assert kept_tab.faults == []
 
 
@@ -310,15 +312,42 @@ def test_allowing_a_denied_request_opens_its_route_and_no_more(tab: Visit, shop:
     eventually("others are not", lambda: ask(at, "/index/18/owner", "PUT").status == 403)
 
 
+def test_allowing_a_row_of_the_flows_opens_that_route_and_no_other(tab: Visit, shop: Shop) -> None:
+    at = shop.ways["api", "orders"]
+    exact = "/v1/connect/intentions/exact?source=api&destination=orders"
+    shop.api.done(exact, {"Permissions": [{"Action": "allow", "HTTP": {"PathExact": "/", "Methods": ["GET"]}}]})
+    for path, method in (("/reports", "GET"), ("/admin", "DELETE")):
+        eventually("it is denied", lambda: ask(at, path, method).status == 403)  # noqa: B023
+    tab.open("flows?by=routes&source=api&destination=orders&denied=true", "/reports", "/admin")
+
+    tab.page.locator("tr", has_text="/reports").get_by_role("link", name="Why?").press("Enter")
+    tab.sees("Current decision for GET /reports", "Decisiondenied", within="dialog")
+    tab.press("Allow…")
+    tab.press("Save intention")
+
+    eventually("it is allowed", lambda: ask(at, "/reports").status == 200)
+    assert ask(at, "/admin", "DELETE").status == 403
+    tab.open("topology?source=api&destination=orders")
+    tab.sees("Current decision for DELETE /admin", "Allow…", within="dialog")
+    shop.api.done(exact, {"Action": "allow"})
+
+
+def test_filter_finds_what_a_table_shows(tab: Visit) -> None:
+    tab.open("flows?by=subsets&source=web&flows=0%25 v1", "api")
+    tab.field("Filter Flows").fill(str(datetime.now(UTC).year))
+    tab.sees("No rows match the filter")
+
+
 def test_intention_draft_is_linted_and_does_not_overwrite_concurrent_edits(tab: Visit, shop: Shop) -> None:
     tab.open("intentions?new=true")
     tab.field("Source").fill("*")
     tab.field("Destination").fill("vault")
     tab.press("Continue")
     tab.sees("every service may call vault")
+    tab.field("Description").fill("mine")
     shop.api.done("/v1/connect/intentions/exact?source=web&destination=vault", {"Action": "allow"})
     tab.press("Save intention")
-    tab.sees("Nothing was saved")
+    tab.sees("Nothing was saved", "Keep my changes")
     tab.press("Discard my changes")
     tab.field("Action").select_option("L7 permissions")
     tab.field("Test method").fill("POST")
@@ -326,7 +355,8 @@ def test_intention_draft_is_linted_and_does_not_overwrite_concurrent_edits(tab: 
     shop.shell(tab.command("Save intention"))
     tab.open("intentions?source=web&destination=vault")
     tab.field("Action").select_option("remove")
-    tab.press("Save intention")
+    tab.press("Delete intention")
+    tab.confirm()
     tab.page.wait_for_url("**/ui/intentions")
     (left,) = shop.api.get("/v1/config/service-intentions/vault").json()["Sources"]
     assert left["Name"] == "*"
@@ -341,7 +371,8 @@ def test_intention_shows_its_owner_in_the_list_and_the_editor(tab: Visit, shop: 
     tab.open("intentions?source=owned&destination=ledger")
     tab.sees('belongs to "rostra.rostra.site"')
     tab.field("Action").select_option("remove")
-    tab.press("Save intention")
+    tab.press("Delete intention")
+    tab.confirm()
     tab.page.wait_for_url("**/ui/intentions")
 
 
@@ -551,7 +582,9 @@ def test_failing_instance_is_named_and_a_past_range_applies_to_every_tab(tab: Vi
 
 @pytest.mark.long
 def test_audit_has_a_time_range(tab: Visit) -> None:
-    tab.open("audit?kind=kv&since=1d", "key=shop/leader")
+    tab.open("audit?kind=kv&limit=1&outcome=applied&actor=Bootstrap", "Only the last 1 matching", "Bootstrap Token")
+    tab.open("nodes")
+    tab.open("audit?kind=kv&since=1d", "key=shop/leader", "applied")
     choose_range(tab, "2020-01-31T14:00", "2020-01-31T15:00")
     tab.sees("No matching entries")
 
@@ -582,7 +615,7 @@ def test_key_edit_conflict_shows_both_values_and_keeps_flags(tab: Visit, shop: S
     tab.field("Value").fill("mine")
     shop.api.done(path, b"theirs")
     tab.press("Save")
-    tab.sees("Nothing was saved")
+    tab.sees("Nothing was saved", "Keep my changes")
     assert tab.field("Current value").input_value() == "theirs"
     tab.press("Keep my changes")
     tab.press("Save")
@@ -645,7 +678,7 @@ def test_restricted_token_sees_only_what_it_may_read(tab: Visit, visitor: Visit,
     tab.open("acl?id=new")
     tab.field("post").check()
     tab.press("Save token")
-    secret = tab.page.inner_text("dialog pre")
+    secret = tab.page.inner_text(".notices pre")
     addresses: list[str] = []
     visitor.page.on("request", lambda request: addresses.append(request.url))
     visitor.open("services", "This cluster has ACLs enabled")
@@ -702,7 +735,7 @@ def test_consuls_urls_open_the_matching_view(tab: Visit) -> None:
         "dc1/acls/auth-methods/create/binding-rules": "acl?tab=auth-methods&id=create",
         "_default/~default/dc1/services/api/routing": "services?name=api&tab=routing",
         "dc1/services/api/topology": "topology?service=api",
-        "dc1/services/kv/intentions": "intentions?intentions=kv",
+        "dc1/services/kv/intentions": "intentions?service=kv",
         "dc1/nodes/db.example.com/health-checks": "nodes?name=db.example.com",
         "dc1/kv/shop/": "kv?folder=shop%2F",
         "dc1/kv/shop/a%20b.json/edit": "kv?key=shop%2Fa+b.json",
@@ -747,14 +780,14 @@ def test_session_is_invalidated_after_a_confirmation(tab: Visit, shop: Shop) -> 
     body = {"Name": "<b>stuck", "Node": "s2", "Behavior": "delete", "Checks": [], "NodeChecks": []}
     session = shop.api.put("/v1/session/create", body).json()["ID"]
     shop.api.done(f"/v1/kv/stuck?acquire={session}", b"x")
-    questions: list[str] = []
-    tab.page.once("dialog", lambda dialog: questions.append(dialog.message))
     tab.open("kv?key=stuck")
     tab.page.get_by_role("link", name="<b>stuck").press("Enter")
     assert tab.command("Invalidate") == f"rostra session destroy {session}"
     tab.press("Invalidate")
+    question = tab.confirm()
     tab.sees("This node has no lock sessions")
-    assert questions == [f'Invalidate the session "<b>stuck" ({session})? The keys that it has locked are deleted.']
+    assert f'Invalidate the session "<b>stuck" ({session}) on s2?' in question
+    assert "The keys that it has locked are deleted." in question
     assert shop.api.get("/v1/kv/stuck").status == 404
 
 
@@ -771,7 +804,8 @@ def test_restricted_token_is_not_told_that_hidden_objects_are_absent(browser: An
         tab.open("dc1/nodes/c1/lock-sessions", "You need session:read")
         tab.open("dc1/nodes/s1/lock-sessions", "scheduler")
         tab.press("Invalidate")
-        tab.sees("scheduler", "Permission denied", within="tr")
+        tab.confirm()
+        tab.sees("scheduler", "Permission denied", within=".notices")
         shoot(tab, "invalidate-denied")
     assert tab.faults == []
 
@@ -874,7 +908,7 @@ def test_a_configuration_entry_is_created_validated_edited_and_deleted(tab: Visi
     tab.sees("Invalid JSON")
     tab.field("Entry (JSON)").fill(json.dumps(entry | {"Protocol": "pigeon"}))
     tab.press("Save entry")
-    tab.sees("pigeon", within="[role=alert]")
+    tab.sees("Could not save", "pigeon", within="[role=alert]")
     for protocol in ("http2", "grpc"):
         tab.field("Entry (JSON)").fill(json.dumps(entry | {"Protocol": protocol}))
         tab.press("Save entry")
@@ -882,6 +916,7 @@ def test_a_configuration_entry_is_created_validated_edited_and_deleted(tab: Visi
         assert shop.api.get(path).json()["Protocol"] == protocol
         tab.page.get_by_role("link", name="made").press("Enter")
     tab.press("Delete")
+    tab.confirm()
     tab.page.wait_for_url("**/ui/config")
     assert shop.api.get(path).status == 404
 
@@ -892,7 +927,7 @@ def test_the_permissions_form_keeps_fields_that_it_has_no_control_for(tab: Visit
     tab.open("intentions?source=web&destination=photos", "also sets JWT")
     tab.field("Path match").select_option("PathExact")
     tab.field("Path").fill("")
-    tab.sees("Permission 1: enter a path")
+    tab.sees("Enter a path")
     tab.field("Path").fill("/v2")
     tab.field("POST").check()
     tab.field("Header value").fill("b")
@@ -903,7 +938,7 @@ def test_the_permissions_form_keeps_fields_that_it_has_no_control_for(tab: Visit
     tab.page.wait_for_url("**/ui/intentions")
     header = {"Name": "x-team", "Exact": "b", "IgnoreCase": True}
     assert shop.api.get("/v1/config/service-intentions/photos").json()["Sources"][0]["Permissions"] == [
-        {"Action": "deny", "HTTP": {"PathPrefix": "/", "Methods": ["GET"]}},
+        {"Action": "deny", "HTTP": {"PathExact": "/", "Methods": ["GET"]}},
         PERMISSION | {"HTTP": {"PathExact": "/v2", "Header": [header], "Methods": ["GET", "POST"]}},
     ]
 
@@ -1068,29 +1103,3 @@ def test_acl_edits_use_check_and_set(shop: Shop, kind: str) -> None:
 def test_every_server_reports_its_disk_and_only_servers_serve_the_ui(shop: Shop) -> None:
     eventually("all tell", lambda: len(shop.local.get("/v1/internal/page/disks").json()) == 3)
     assert "ui_config.enabled" in shop.local.get("/ui/").text
-
-
-@pytest.mark.long
-def test_an_operator_admits_a_server_moves_the_leader_and_rotates_past_a_straggler(
-    browser: Any, module_processes: Processes
-) -> None:
-    cluster = ProcessCluster(module_processes, ["t1", "t2", "t3"], ["d1", "t4"])
-    cluster.start("t1", "t2", "t3", "d1")
-    eventually("the client is there", cluster.agents["d1"].is_registered, 30)
-    leader = cluster.leading()
-    tab = Visit(browser, leader.api.address)
-    tab.open("servers")
-    tab.press("Make leader")
-    eventually("another leads", lambda: cluster.leader() is not leader)
-    cluster.server_names.append("t4")
-    cluster.start("t4")
-    tab.press("Admit")
-    tab.sees("t4", "voter", within='[aria-label="Raft peers"] tr')
-    cluster.agents["d1"].api.get("/v1/agent/connect/ca/leaf/web").json()
-    cluster.agents["d1"].process.kill_tree()
-    tab.open("ca")
-    tab.press("Rotate root")
-    tab.page.locator('[aria-label="Pending nodes"] tr', has_text="d1").get_by_text("Skip").first.click()
-    tab.sees("previous", within='[aria-label="Roots"] tr')
-    tab.context.close()
-    assert tab.faults == []

@@ -44,6 +44,8 @@ def results(agent, tab, path, view, edit, action):
 
     def open_and_edit():
         tab.page.goto(f"{tab.origin}/ui/{view}")
+        tab.page.evaluate("sessionStorage.removeItem('drafts')")  # the first edit was not saved by its button
+        tab.page.reload()
         edit()
 
     before = read()

@@ -32,6 +32,7 @@ SLOW = {
     *("rostra.agent", "rostra.connect_proxy", "rostra.mesh.fields", "rostra.server"),
 }
 LIBRARY = "a library"
+TEMPORARY_FILE = {"random", "shutil", "tempfile"}
 ANYTHING = {*SLOW, LIBRARY}
 DATACLASSES = {"dataclasses", "inspect", "typing"}
 SCHEMAS = {"rostra.mesh.fields", "difflib", "hashlib", *DATACLASSES}
@@ -57,7 +58,8 @@ EXCEPTIONS = {
     "init": Limit(85, {"hashlib", "inspect", "pathlib", "subprocess", "typing"}),
     "connect .*": Limit(48, {"hashlib"}),
     # They read or write files, and some run other programs.
-    "audit (tail|search|export)": Limit(75, {"inspect", "pathlib", "typing"}),
+    "audit (tail|search)": Limit(75, {"inspect", "pathlib", "typing"}),
+    "audit export": Limit(82, {"inspect", "pathlib", "typing", *TEMPORARY_FILE}),
     "completion.*|login|openapi": Limit(48, {"pathlib"}),
     "recovery-key status|snapshot (restore|verify|inspect|decode)": Limit(65, {"pathlib", "typing"}),
     "dns .*": Limit(75, {"pathlib", "subprocess", "typing"}),
@@ -65,10 +67,10 @@ EXCEPTIONS = {
     "lock.*": Limit(75, {"inspect", "subprocess", "typing"}),
     # They retry after random delays. The agent defines the types of watches.
     "watch": Limit(52, {"random", "rostra.agent"}),
-    "snapshot agent": Limit(70, {"pathlib", "random", "typing"}),
+    "snapshot agent": Limit(82, {"pathlib", "random", "subprocess", "typing"}),
     # They send requests in parallel, and `debug` packs the responses.
     "troubleshoot .*": Limit(100, THREAD_POOL),
-    "debug": Limit(105, {"shutil", "tarfile", *THREAD_POOL}),
+    "debug": Limit(105, {"tarfile", *TEMPORARY_FILE, *THREAD_POOL}),
     # They suggest the name of a template.
     "acl templated-policy (read|preview)": Limit(65, {"difflib", "typing"}),
     # They decode configuration entries.

@@ -2,14 +2,23 @@
 
 import { useState } from "../vendor/hooks.js";
 import { amend, withQuery } from "../address.js";
-import { refresh, useLive, usePolled } from "../api.js";
-import { Field, Heading, Tabs, badge, html, tags, time } from "../parts.js";
+import { refresh, useLive } from "../api.js";
+import { Field, Heading, Tabs, badge, html, lines, number, time, toned } from "../parts.js";
 import { MONTH, TimeRange } from "../range.js";
 import { Table } from "../table.js";
 
 /** The newest first, and without the signed end. */
-const parse = (answer) => answer.trim().split("\n").map((line) => JSON.parse(line)).slice(0, -1).reverse();
+const parse = (answer) =>
+  answer
+    .trim()
+    .split("\n")
+    .map((line) => JSON.parse(line))
+    .slice(0, -1)
+    .reverse();
 const useTrail = (question) => useLive(withQuery("operator/audit", question), { everyMs: Infinity, parse });
+
+const TONES = { applied: "good", refused: "bad", "without effect": "warn" };
+const OUTCOMES = [["", "any"], ...Object.keys(TONES), "unknown"];
 
 const RESTORE_STEPS = new Map([
   ["state.replace", "snapshot restore"],
@@ -37,18 +46,25 @@ function zoned(text = "") {
   return (date && date.toJSON()) || text;
 }
 
-function Entries({ query: { actor, kind, on, since, until, limit = "200" }, me }) {
-  const [form, setForm] = useState({ actor, kind, on, limit });
+function Entries({ query: { actor, kind, on, outcome, since, until, limit = "200" } }) {
+  const [form, setForm] = useState({ actor, kind, on, outcome, limit });
   const bound = (name) => ({ value: form[name], set: (value) => setForm({ ...form, [name]: value }) });
   const operation = /^(snapshot )?restore$/.test(kind) ? "state." : kind;
-  const trail = useTrail({ actor, kind: operation, name: on, since: zoned(since), until: zoned(until), limit });
-  const tokens = usePolled(me.self && me.may("read", "acl") && "acl/tokens", Infinity).data;
-  const names = new Map(tokens?.map((token) => [token.AccessorID, token.Description]));
+  const trail = useTrail({
+    actor,
+    kind: operation,
+    name: on,
+    outcome,
+    since: zoned(since),
+    until: zoned(until),
+    limit,
+  });
   const columns = [
     ["Time", "At", time],
     ["Operation", "Kind"],
-    ["Target", "On", tags],
-    ["By", (line) => line.Subject ?? names.get(line.Actor.match(/[\da-f-]{36}/)?.[0])],
+    ["Target", "On", lines],
+    ["Outcome", (line) => line.Outcome ?? "unknown", (word) => toned(TONES[word] ?? "plain", word)],
+    ["By", (line) => line.Subject ?? line.TokenDescription],
     ["Actor"],
     ["Raft index", "Index"],
     ["Source"],
@@ -61,14 +77,21 @@ function Entries({ query: { actor, kind, on, since, until, limit = "200" }, me }
   }
   return html`
     <form class="fields" onSubmit=${search}>
-      <${Field} label="Actor" placeholder="user, accessor or node" ...${bound("actor")} />
+      <${Field} label="Actor" placeholder="user, token or node" ...${bound("actor")} />
       <${Field} label="Operation" placeholder="for example kv" ...${bound("kind")} />
       <${Field} label="Target" placeholder="part of a name" ...${bound("on")} />
+      <${Field} label="Outcome" options=${OUTCOMES} ...${bound("outcome")} />
       <${Field} label="Limit" options=${["200", "1000", "10000"]} ...${bound("limit")} />
       <button class="primary">Search</button>
     </form>
     <${Table} title="Entries" of=${trail} rows=${trail.data && withRestoresFolded(trail.data)} columns=${columns}
-      empty="No matching entries." />`;
+      empty="No matching entries.">
+      ${
+        trail.data?.length === Number(limit) &&
+        html`
+        <p class="pages">Only the last ${number(limit)} matching entries are shown. Raise the limit, or narrow the search.</p>`
+      }
+    <//>`;
 }
 
 const STATES = { whole: "intact", changed: "modified" };
@@ -80,9 +103,9 @@ function Integrity() {
       columns=${[["Segment"], ["State", ({ State }) => STATES[State] ?? State, badge], ["Problem"]]} />`;
 }
 
-export default ({ query, me }) => html`
+export default ({ query }) => html`
   <${Heading} title="Audit log">
     ${query.tab !== "integrity" && html`<${TimeRange} since=${query.since ?? ""} longer=${[...MONTH, ["", "All"]]} />`}
   <//>
   <${Tabs} names=${["entries", "integrity"]} chosen=${query.tab ?? "entries"} />
-  <${query.tab === "integrity" ? Integrity : Entries} query=${query} me=${me} />`;
+  <${query.tab === "integrity" ? Integrity : Entries} query=${query} />`;

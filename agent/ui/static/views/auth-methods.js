@@ -18,7 +18,10 @@ const RULES = [
   ["Description"],
   ["ID", "ID", code],
 ];
-const SETTINGS = [["Setting", 0], ["Value", ([, value]) => valuesOf(value), (values) => values.map(code)]];
+const SETTINGS = [
+  ["Setting", 0],
+  ["Value", ([, value]) => valuesOf(value), (values) => values.map(code)],
+];
 
 /** A setting as lines of text, without the credentials that a URL may contain. Numbers are nanoseconds. */
 function valuesOf(value) {

@@ -2,18 +2,54 @@
 
 import { withQuery } from "../address.js";
 import { call, cli, usePolled } from "../api.js";
-import { Action, Card, Heading, Loaded, Tile, badge, hash, html, nodeLink, tags, time } from "../parts.js";
+import { Card, Heading, Loaded, Tile, badge, hash, html, nodeLink, tags, time } from "../parts.js";
 import { Table } from "../table.js";
+import { Action } from "../action.js";
 
 /** By the step of a rotation: what it means, and the steps that can follow. */
 const STEPS = {
   "": ["No rotation is in progress. A new root starts signing only after every proxy trusts it.", "begin"],
   distributing: ["The new root is being distributed to all proxies. The old root still signs.", "pause", "rollback"],
   paused: ["The rotation is paused. The old root still signs.", "resume", "rollback"],
-  renewing: ["The new root signs, and proxies are renewing their certificates.", "rollback"],
-  retiring: ["All proxies use the new root. The old root stays trusted until its last certificate expires.", "finish"],
+  renewing: ["The active root signs, and proxies are renewing their certificates.", "rollback"],
+  retiring: [
+    "All proxies use the active root. The previous root stays trusted until its last certificate expires.",
+    "finish",
+    "rollback",
+    "begin",
+  ],
 };
-const LABELS = { begin: "Rotate root", pause: "Pause", resume: "Resume", rollback: "Roll back", finish: "Finish" };
+
+/** The texts of each step's `Action`. */
+const textsOf = ({ Step, MakesRoots }) => ({
+  begin: {
+    label: "Rotate root",
+    object: "the root of the mesh CA",
+    effect: MakesRoots
+      ? "A new root is distributed to all proxies. Once all trust it, it signs, and every proxy renews its certificate."
+      : "The provider's current root is distributed to all proxies, and then signs. If it is unchanged, only the intermediate is renewed.",
+  },
+  pause: { label: "Pause", object: "the rotation", effect: "The new root does not start signing until you resume." },
+  resume: {
+    label: "Resume",
+    object: "the rotation",
+    effect: "The new root starts signing as soon as all proxies trust it.",
+  },
+  rollback: {
+    label: "Roll back",
+    verb: "Roll back",
+    object: "the rotation",
+    effect: ["distributing", "paused"].includes(Step)
+      ? "The new root is dropped. If it has started signing meanwhile, the previous root signs again."
+      : "The previous root signs again at once, and every proxy renews its certificate.",
+  },
+  finish: {
+    label: "Finish",
+    object: "the rotation",
+    effect:
+      "The previous root is no longer trusted. Certificates that it has signed are refused, and you cannot roll back.",
+  },
+});
 const roleName = (root) => (root?.Role === "former" ? "previous" : root?.Role);
 const ROOTS = [
   ["Root", "ID", hash],
@@ -31,9 +67,12 @@ const rotation = (step, force) => ({
 function shown(status, mayWrite) {
   const [meaning, ...steps] = STEPS[status.Step] ?? [status.Step];
   const roleOf = (id) => `${roleName(status.Roots.find((root) => root.ID === id))} ${id.slice(0, 11)}`;
-  const skips = ({ Node }) => status.Forced.includes(Node) ? "skipped" : html`
-    <${Action} label="Skip" sure="Continue without ${Node}? Its connections fail until it has the new root."
-      ...${rotation("resume", Node)} />`;
+  const skips = ({ Node }) =>
+    status.Forced.includes(Node)
+      ? "skipped"
+      : html`
+    <${Action} label="Skip" key=${Node} object="the node ${Node}"
+      effect="The rotation continues without it. Its connections fail until it has the new root." ...${rotation("resume", Node)} />`;
   return html`
     ${status.Alarms.map((alarm) => html`<p class="note warn">${alarm}</p>`)}
     <div class="tiles">
@@ -44,9 +83,15 @@ function shown(status, mayWrite) {
     </div>
     <${Card} title="Rotation"><div class="stack">
       <p>${meaning}</p>
-      <div class="row">${mayWrite && steps.map((step) => html`
-        <${Action} key=${step} label=${LABELS[step]} sure="${LABELS[step]}: this affects every proxy. Continue?"
-          ...${rotation(step)} />`)}
+      <div class="row">${
+        mayWrite &&
+        steps
+          .filter((step) => step !== "rollback" || status.CanRollBack !== false)
+          .map(
+            (step) => html`
+        <${Action} key=${step} noticeKey="rotation" ...${textsOf(status)[step]} ...${rotation(step)} />`,
+          )
+      }
       </div>
     </div><//>
     <${Table} title="Roots" rows=${status.Roots} columns=${ROOTS} />

@@ -45,7 +45,10 @@ function Chain({ name, since }) {
       <//>`}
     <//><//>
     <${Table} title="Explanation" rows=${Object.entries(chain.data?.Explanation ?? {})}
-      columns=${[["Step", 0], ["Reason", 1, lines]]} />`;
+      columns=${[
+        ["Step", 0],
+        ["Reason", 1, lines],
+      ]} />`;
 }
 
 /** `kind`: that of a registered gateway. A gateway may also have an entry and no instance. */

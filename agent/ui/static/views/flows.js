@@ -2,7 +2,7 @@
 
 import { amend, site } from "../address.js";
 import { cli } from "../api.js";
-import { CopyAsCli, Field, Heading, Switch, badge, html, link, nodeLink, time } from "../parts.js";
+import { CopyText, Field, Heading, Switch, badge, html, link, nodeLink, time } from "../parts.js";
 import { TimeRange } from "../range.js";
 import { Table } from "../table.js";
 import { ENDS, Gaps, MARKS, SIGNALS, edgeAddress, useFlows } from "../traffic.js";
@@ -13,7 +13,7 @@ const DETAILS = new Map([
   ["routes", [["Method"], ["Route"]]],
   ["decisions", [["Decision", "Decision", badge], ["Rule"]]],
   ["answers", [["Class"]]],
-  ["subsets", [["Subset"], ["Port", "Port", String]]],
+  ["subsets", [["Subset"]]],
   ["nodes", [["Node", "Node", nodeLink]]],
 ]);
 
@@ -29,7 +29,7 @@ export default function Flows({ query: { since = "5m", until, by = "pairs", sour
     <${Heading} title="Flows">
       <${TimeRange} since=${since} />
       <${Switch} label="Denied only" on=${denied} set=${(denied) => amend({ denied })} />
-      ${!site && html`<${CopyAsCli} command=${cli(by === "routes" ? "mesh routes" : "mesh edges", ...flags)} />`}
+      ${!site && html`<${CopyText} text=${cli(by === "routes" ? "mesh routes" : "mesh edges", ...flags)} />`}
     <//>
     <div class="fields">
       <${Field} label="Source" placeholder="any" value=${source} set=${(source) => amend({ source })} />

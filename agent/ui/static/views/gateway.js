@@ -3,10 +3,24 @@
 import { to } from "../address.js";
 import { part, usePolled } from "../api.js";
 import {
-  Loaded, code, counted, html, lines, link, nodeLink, number, serviceLink, sum, tags, text, time, toned,
+  Loaded,
+  code,
+  counted,
+  html,
+  lines,
+  link,
+  nodeLink,
+  number,
+  serviceLink,
+  sum,
+  tags,
+  text,
+  time,
+  toned,
 } from "../parts.js";
 import { isRemote } from "../sites.js";
 import { Table } from "../table.js";
+import { seesAll } from "../session.js";
 
 const [DAY_MS, EXPIRY_WARNING_DAYS] = [86_400_000, 14];
 
@@ -15,8 +29,10 @@ export const entryLink = (entry) => (entry ? link(to("config", { entry }), entry
 const comparison = ({ Name, Match, Value, Invert }) => [Name, Invert && "not", Match, Value].filter(Boolean).join(" ");
 
 function matched({ Method, Path, Headers = [], Query = [] }) {
-  const tests = [["header", Headers], ["query", Query]]
-    .flatMap(([place, all]) => all.map((one) => `${place} ${comparison(one)}`));
+  const tests = [
+    ["header", Headers],
+    ["query", Query],
+  ].flatMap(([place, all]) => all.map((one) => `${place} ${comparison(one)}`));
   return [Method, Path && `path ${comparison(Path)}`, ...tests].filter(Boolean).join(", ") || "all requests";
 }
 
@@ -61,7 +77,10 @@ const CERTIFICATES = [
   ["Subject or error", (one) => one.Error ?? one.Subject],
 ];
 const LINKED = [
-  ["Service", "Name", serviceLink], ["SNI"], ["CA file", "CAFile", code], ["Certificate", "CertFile", code],
+  ["Service", "Name", serviceLink],
+  ["SNI"],
+  ["CA file", "CAFile", code],
+  ["Certificate", "CertFile", code],
 ];
 const CONDITIONS = [
   ["Entry", "Entry", entryLink],
@@ -88,13 +107,24 @@ export function Gateway({ name }) {
   const found = usePolled(`internal/page/gateway/${part(name)}`);
   function shown({ Kind, Listeners, Services, Conditions: conditions }) {
     const rules = Listeners.flatMap(({ Name, Port, Protocol, Rules }) =>
-      Rules.map((rule) => ({ ...rule, Listener: Name || String(Port), isTcp: Protocol === "tcp" })));
+      Rules.map((rule) => ({ ...rule, Listener: Name || String(Port), isTcp: Protocol === "tcp" })),
+    );
+    const mayHideRoutes = Kind === "api-gateway" && !seesAll("mesh");
     return html`
+      ${
+        mayHideRoutes &&
+        html`
+        <p class="note warn" role="status"><b>Results are filtered by ACLs.</b> You need mesh:read to see the routes.</p>`
+      }
       <p class="faint">Configured by ${entryLink(`${Kind}/${name}`)}</p>
-      ${Kind === "terminating-gateway" ? html`
-        <${Table} title="Linked services" rows=${Services} columns=${LINKED} />` : html`
+      ${
+        Kind === "terminating-gateway"
+          ? html`
+        <${Table} title="Linked services" rows=${Services} columns=${LINKED} />`
+          : html`
         <${Table} title="Listeners" rows=${Listeners} columns=${LISTENERS} />
-        <${Table} title="Routes" rows=${rules} columns=${ROUTES} empty="No routes found." />`}
+        <${Table} title="Routes" rows=${rules} columns=${ROUTES} empty=${mayHideRoutes ? "No routes are visible to you." : "No routes found."} />`
+      }
       ${Listeners.some((one) => one.TLS) && html`<${Certificates} name=${name} />`}
       ${conditions.length > 0 && html`<${Conditions} rows=${conditions} />`}`;
   }

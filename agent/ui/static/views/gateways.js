@@ -6,7 +6,8 @@ import { isProxyProblem, overall, useServices } from "../catalog.js";
 import { Heading, html, link, tags, toned } from "../parts.js";
 import { ofService, unlessRefused, useRefused } from "../refused.js";
 import { Table } from "../table.js";
-import { errorShare, errors, rate, useFlows } from "../traffic.js";
+import { errorShare, errors, rateOr, useFlows } from "../traffic.js";
+import { UnboundRoutes } from "../unbound-routes.js";
 
 /** The kinds that have a configuration entry. A mesh gateway has none. */
 const KINDS = ["api-gateway", "ingress-gateway", "terminating-gateway"];
@@ -20,30 +21,43 @@ function Health({ name, status }) {
 
 export default function Gateways() {
   const services = useServices();
-  const entries = KINDS.map((kind) => usePolled(`config/${kind}`, 5000));
+  const entries = [
+    usePolled("config/api-gateway", 5000),
+    usePolled("config/ingress-gateway", 5000),
+    usePolled("config/terminating-gateway", 5000),
+  ];
   const traffic = useFlows({ by: "source" });
   const flows = new Map(traffic.rows?.map((flow) => [flow.Source.toLowerCase(), flow]));
   const registered = (services.data ?? []).filter((one) => one.Mesh.endsWith("-gateway"));
   const all = [...registered.map((one) => ({ ...one, Kind: one.Mesh })), ...entries.flatMap((one) => one.data ?? [])];
   const rows = [...Map.groupBy(all, (one) => one.Name.toLowerCase())].map(([key, [first, second]]) => ({
-    Instances: 0, ...second, ...first, flow: flows.get(key),
+    Instances: 0,
+    ...second,
+    ...first,
+    flow: flows.get(key),
   }));
   const listeners = ({ Listeners }) =>
     Listeners?.map((one) => `${one.Protocol ?? "tcp"} ${one.Hostname ?? ""}:${one.Port}`);
   const columns = [
-    ["Gateway", "Name",
-      (name, one) => link(to("services", { name, tab: KINDS.includes(one.Kind) && "routing" }), name)],
+    [
+      "Gateway",
+      "Name",
+      (name, one) => link(to("services", { name, tab: KINDS.includes(one.Kind) && "routing" }), name),
+    ],
     ["Kind"],
-    ["Health", (one) => (one.Instances ? one.Status : "no instances"),
-      (status, one) =>
-        (one.Instances ? html`<${Health} name=${one.Name} status=${status} />` : toned("warn", status))],
+    [
+      "Health",
+      (one) => (one.Instances ? one.Status : "no instances"),
+      (status, one) => (one.Instances ? html`<${Health} name=${one.Name} status=${status} />` : toned("warn", status)),
+    ],
     ["Instances"],
     ["Listeners", listeners, tags],
-    ["Rate", (one) => one.flow?.Rate, (each, one) => (each ? rate(each) : "–")],
+    ["Rate", (one) => one.flow?.Rate, rateOr(() => "–")],
     ["Errors", (one) => errorShare(one.flow), errors],
   ];
   return html`
     <${Heading} title="Gateways" />
     <${Table} title="Gateways" of=${[services, ...entries]} rows=${rows} columns=${columns}
-      empty="No gateways found." />`;
+      empty="No gateways found." />
+    <${UnboundRoutes} />`;
 }

@@ -7,8 +7,20 @@ import { Changes } from "./timeline.js";
 import { Versions, objectIn } from "./versions.js";
 
 const KINDS = [
-  ["", "any"], "config", "health", "instance", "node", "intention", "key", "policy", "role",
-  "token", "auth-method", "binding-rule", "inline-certificate", "snapshot",
+  ["", "any"],
+  "config",
+  "health",
+  "instance",
+  "node",
+  "intention",
+  "key",
+  "policy",
+  "role",
+  "token",
+  "auth-method",
+  "binding-rule",
+  "inline-certificate",
+  "snapshot",
 ];
 
 export default function History({ query }) {

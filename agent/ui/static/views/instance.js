@@ -4,26 +4,49 @@ import { to } from "../address.js";
 import { part, useLive } from "../api.js";
 import { health, overall, parseChecks, worst, worstFirst } from "../catalog.js";
 import {
-  Card, Facts, Heading, Loaded, code, hostPort, html, instanceLink, lines, link, nodeLink, pairs, serviceLink, text,
+  Card,
+  Facts,
+  Heading,
+  Loaded,
+  code,
+  hostPort,
+  html,
+  instanceLink,
+  lines,
+  link,
+  nodeLink,
+  pairs,
+  serviceLink,
+  text,
 } from "../parts.js";
 import { Refused, checkColumns, unlessRefused, useRefused } from "../refused.js";
 import { seesAll } from "../session.js";
 import { Table } from "../table.js";
 
 const sameName = (a, b) => a?.toLowerCase() === b.toLowerCase();
-const isProxyOf = (instance, { Kind, Proxy }) => Kind === "connect-proxy" && (Proxy.DestinationServiceID
-  ? Proxy.DestinationServiceID === instance.ID
-  : sameName(Proxy.DestinationServiceName, instance.Service));
+const isProxyOf = (instance, { Kind, Proxy }) =>
+  Kind === "connect-proxy" &&
+  (Proxy.DestinationServiceID
+    ? Proxy.DestinationServiceID === instance.ID
+    : sameName(Proxy.DestinationServiceName, instance.Service));
 const listed = (all) => (all?.length ? lines(all) : text(""));
 const addressOf = (node, instance) => instance.SocketPath || hostPort(instance.Address || node.Address, instance.Port);
 
 const upstreamColumns = (datacenter) => [
-  ["Upstream", "DestinationName", (name, { DestinationType, DestinationPeer, Datacenter }) => {
-    const isLocal = !DestinationPeer && (!Datacenter || Datacenter === datacenter);
-    return isLocal && DestinationType !== "prepared_query" ? serviceLink(name) : text(name);
-  }],
-  ["Local address", ({ LocalBindSocketPath, LocalBindAddress, LocalBindPort }) =>
-    LocalBindSocketPath || (LocalBindPort ? hostPort(LocalBindAddress || "127.0.0.1", LocalBindPort) : ""), code],
+  [
+    "Upstream",
+    "DestinationName",
+    (name, { DestinationType, DestinationPeer, Datacenter }) => {
+      const isLocal = !DestinationPeer && (!Datacenter || Datacenter === datacenter);
+      return isLocal && DestinationType !== "prepared_query" ? serviceLink(name) : text(name);
+    },
+  ],
+  [
+    "Local address",
+    ({ LocalBindSocketPath, LocalBindAddress, LocalBindPort }) =>
+      LocalBindSocketPath || (LocalBindPort ? hostPort(LocalBindAddress || "127.0.0.1", LocalBindPort) : ""),
+    code,
+  ],
   ["Site", (one) => (one.DestinationPeer ? `peer ${one.DestinationPeer}` : one.Datacenter || datacenter)],
   ["Type", (one) => (one.DestinationType || "service").replace("_", " ")],
 ];
@@ -44,7 +67,8 @@ function healthOf(instance, checks, refused) {
 
 function ProxyFacts({ node, proxy, checks, refused }) {
   const { DestinationServiceName: name, DestinationServiceID: id, ...settings } = proxy.Proxy;
-  const target = settings.LocalServiceSocketPath ||
+  const target =
+    settings.LocalServiceSocketPath ||
     (settings.LocalServicePort && hostPort(settings.LocalServiceAddress || "127.0.0.1", settings.LocalServicePort));
   return html`<${Facts} of=${{
     ID: instanceLink(proxy.Service, node.Node, proxy.ID),
@@ -67,8 +91,9 @@ function Details({ node, instance, neighbors, checks, refused }) {
   const ids = ["", instance.ID, ...proxies.map((proxy) => proxy.ID)];
   const owner = ({ ServiceID }) => (ServiceID === instance.ID ? "instance" : ServiceID ? "proxy" : "node");
   const exposed = proxies.flatMap((proxy) => proxy.Proxy.Expose?.Paths ?? []);
-  const tagged = Object.entries(instance.TaggedAddresses ?? {})
-    .map(([tag, { Address, Port }]) => `${tag}: ${hostPort(Address, Port)}`);
+  const tagged = Object.entries(instance.TaggedAddresses ?? {}).map(
+    ([tag, { Address, Port }]) => `${tag}: ${hostPort(Address, Port)}`,
+  );
   return html`
     <div class="beside even">
       <${Card} title="Instance"><${Facts} of=${{
@@ -87,9 +112,12 @@ function Details({ node, instance, neighbors, checks, refused }) {
     </div>
     <${Table} title="Checks" rows=${worstFirst(checks.filter((check) => ids.includes(check.ServiceID)))}
       columns=${checkColumns(refused).toSpliced(1, 2, ["Applies to", owner])} empty="No checks found." />
-    ${proxies.length > 0 && html`
+    ${
+      proxies.length > 0 &&
+      html`
       <${Table} title="Upstreams" rows=${proxies.flatMap((proxy) => proxy.Proxy.Upstreams ?? [])}
-        columns=${upstreamColumns(node.Datacenter)} empty="The proxy's registration lists no upstreams." />`}
+        columns=${upstreamColumns(node.Datacenter)} empty="The proxy's registration lists no upstreams." />`
+    }
     ${exposed.length > 0 && html`<${Table} title="Exposed paths" rows=${exposed} columns=${EXPOSED_PATHS} />`}`;
 }
 

@@ -6,14 +6,16 @@ import { useState } from "../vendor/hooks.js";
 import { withQuery } from "../address.js";
 import { entryChange, part, useAsked, usePolled } from "../api.js";
 import { HostDenies } from "../host-denies.js";
-import {
-  Action, Facts, Field, Loaded, Overtaken, Problem, badge, counted, html, lines, text, time, versionsLink,
-} from "../parts.js";
+import { Facts, Field, Loaded, Problem, badge, counted, html, lines, text, time, versionsLink } from "../parts.js";
 import { isRemote } from "../sites.js";
 import { Table } from "../table.js";
 import { Gaps } from "../traffic.js";
 import { L7, nameOf, sourceOf } from "../decisions.js";
-import { Permissions, emptyPath, newPermission } from "./permissions.js";
+import { Permissions, fromJson, hasPathProblem, newPermission } from "./permissions.js";
+import { useDraft } from "../drafts.js";
+import { Form } from "../form.js";
+import { useServices } from "../catalog.js";
+import { seesAll } from "../session.js";
 
 const LOCAL_ONLY = { isNotice: true, message: "This preview is not available for another datacenter." };
 const CHANGES = [
@@ -36,12 +38,11 @@ export const Explanation = ({ of }) => html`
 /** `allows`: it begins with a draft that lets `request` through. */
 export function IntentionEditor(props) {
   const found = usePolled(`config/service-intentions/${part(props.destination)}`);
-  const [round, setRound] = useState(0);
   const none = { Kind: "service-intentions", Name: props.destination, Sources: [] };
   return html`
     <${HostDenies} source=${props.source} destination=${props.destination} />
     <${Loaded} of=${found}>${(stored) => html`
-      <${Draft} key=${round} ...${props} stored=${stored ?? none} reload=${() => setRound(round + 1)} />`}
+      <${Draft} ...${props} stored=${stored ?? none} />`}
     <//>
     ${versionsLink({ source: props.source, destination: props.destination })}`;
 }
@@ -53,9 +54,12 @@ function permissionFor({ method = "GET", path = "/" }) {
   return { Action: "allow", HTTP: { ...place, Methods: [method] } };
 }
 
+const DENY_THE_REST = [{ Action: "deny", HTTP: { PathPrefix: "/" } }];
+
 function firstForm(base, old, allows, request) {
-  // An intention about requests gets one more permission. A plain allow would open all that it keeps closed.
-  const given = (old ?? base.Sources.find((one) => nameOf(one) === "*"))?.Permissions;
+  // A chosen route, or an intention about requests, gets one permission. A plain allow would open all other routes.
+  const own = (old ?? base.Sources.find((one) => nameOf(one) === "*"))?.Permissions;
+  const given = own ?? (allows && request.isChosen ? DENY_THE_REST : undefined);
   const permissions = given && allows ? [permissionFor(request), ...given] : given;
   return {
     action: permissions ? L7 : allows ? "allow" : (old?.Action ?? "allow"),
@@ -64,62 +68,103 @@ function firstForm(base, old, allows, request) {
   };
 }
 
-/** {entry} as the form would make it, or {error}. */
+/** The entry as the form would make it, or undefined while a field has a problem. */
 function drafted(base, source, form) {
   const at = base.Sources.findIndex((one) => nameOf(one) === source);
   const { Action, Permissions, ...kept } = base.Sources[at] ?? sourceOf(source);
-  if (form.action === "remove") return { entry: { ...base, Sources: base.Sources.toSpliced(at, 1) } };
-  const error = form.action === L7 && (form.error ?? emptyPath(form.permissions));
-  if (error) return { error };
+  if (form.action === "remove") return { ...base, Sources: base.Sources.filter((_, i) => i !== at) };
+  const isInvalid = hasPathProblem(form.permissions) || (form.json !== undefined && fromJson(form.json).error);
+  if (form.action === L7 && isInvalid) return;
   const rule = form.action === L7 ? { Permissions: form.permissions } : { Action: form.action };
   const own = { ...kept, ...rule, Description: form.description };
-  return { entry: { ...base, Sources: at < 0 ? [...base.Sources, own] : base.Sources.with(at, own) } };
+  return { ...base, Sources: at < 0 ? [...base.Sources, own] : base.Sources.with(at, own) };
 }
 
-function Draft({ source, destination, request = {}, allows, stored, reload, done }) {
-  const [base] = useState(stored);
-  const old = base.Sources.find((one) => nameOf(one) === source);
-  const [form, setForm] = useState({ method: "GET", path: "/", ...request, ...firstForm(base, old, allows, request) });
-  const bound = (name) => ({ value: form[name], set: (value) => setForm((was) => ({ ...was, [name]: value })) });
-  const { entry, error } = drafted(base, source, form);
+/** A name that no service has is often a typing error, which makes a deny useless. */
+function useUnknownNames(...names) {
+  const known = useServices().data?.map((service) => service.Name.toLowerCase());
+  const isUnknown = (name) => name !== "*" && !sourceOf(name).Peer && !known.includes(name.toLowerCase());
+  const otherwise = seesAll("service", "node") ? "" : ", or you may not read it";
+  return [...new Set(known ? names.filter(isUnknown) : [])].map(
+    (name) => `No service is named "${name}"${otherwise}. Check the spelling.`,
+  );
+}
+
+function Draft({ source, destination, request = {}, allows, stored, done }) {
+  const old = stored.Sources.find((one) => nameOf(one) === source);
+  const draft = useDraft({
+    id: ["intention", source, destination, ...(allows ? [request.method, request.path] : [])].join("\n"),
+    title: `the intention ${source} → ${destination}`,
+    stored: firstForm(stored, old, allows, request),
+    version: stored.ModifyIndex ?? 0,
+  });
+  const form = draft.value;
+  const [test, setTest] = useState({ method: request.method ?? "GET", path: request.path ?? "/" });
+  const bound = (name) => ({ value: form[name], set: (value) => draft.set({ [name]: value }) });
+  const tested = (name) => ({ value: test[name], set: (value) => setTest((was) => ({ ...was, [name]: value })) });
+  const base = { ...stored, ModifyIndex: draft.version };
+  const entry = drafted(base, source, form);
   const change = entry && entryChange(entry, { deletes: !entry.Sources.length });
   const written = change?.body.Write?.[0];
-  const call = { source, destination, method: form.method, path: form.path };
   const lint = useAsked(written && "connect/intentions/lint", written);
-  const why = useAsked(written && withQuery("connect/intentions/explain", call), written);
+  const why = useAsked(written && withQuery("connect/intentions/explain", { source, destination, ...test }), written);
   // Every host reads its ledger for this, so a description that is being typed is left out.
-  const rules = written ? entryChange(drafted(base, source, { ...form, description: "" }).entry) : change;
+  const rules = written ? entryChange(drafted(base, source, { ...form, description: "" })) : change;
   const affected = useAsked(rules && !isRemote() && "connect/flows/simulate?since=14d", rules?.body);
   const simulated = isRemote() ? { error: LOCAL_ONLY } : affected;
-  const isByRequest = form.action === L7;
-  const fault = error ?? lint.error;
+  const unknown = useUnknownNames(source, destination);
+  const [isByRequest, isDeletion] = [form.action === L7, form.action === "remove"];
+  const hasPreview = change && !lint.error;
+  const save = {
+    label: isDeletion ? "Delete intention" : "Save intention",
+    effect: isDeletion && "A wildcard intention or the default then decides these calls.",
+    ...change,
+    disabled: lint.error?.status === 400,
+    done,
+  };
+  const current =
+    old && html`<${Field} label="Current intention" rows="6" readonly value=${JSON.stringify(old, null, 2)} />`;
   return html`
-    <div class="fields">
-      <${Field} label="Action" options=${["allow", "deny", L7, ...(old ? [["remove", "delete intention"]] : [])]}
-        value=${form.action} set=${(action) => setForm((was) => ({ ...was, action, error: undefined }))} />
-      <${Field} label="Description" ...${bound("description")} />
-    </div>
-    ${isByRequest && html`
-      <${Permissions} permissions=${form.permissions} error=${form.error}
-        set=${(permissions, error) => setForm((was) => ({ ...was, permissions, error }))} />`}
-    <h3>Preview</h3>
-    ${isByRequest && html`
+    <${Form} draft=${draft} save=${save} current=${current}>
       <div class="fields">
-        <${Field} label="Test method" ...${bound("method")} /><${Field} label="Test path" ...${bound("path")} />
-      </div>`}
-    <${Problem} error=${fault} />
-    ${!fault && written && html`
-      <${Loaded} of=${[lint, why]}>${(remarks, told) => html`
-        ${remarks.map((remark) => html`<p class="note warn">${remark.Text}</p>`)}
-        ${!remarks.length && html`<p class="note good">No lint warnings.</p>`}
-        <${Explanation} of=${told} />`}
-      <//>`}
-    ${!fault && html`
-      <${Gaps} of=${simulated.data} />
-      ${simulated.data?.FilteredByACLs && html`
-        <p class="note warn">Flows are filtered by ACLs. This change may affect traffic that you cannot see.</p>`}
-      <${Table} title="Affected traffic" of=${simulated} rows=${simulated.data?.Changes} columns=${CHANGES}
-        size=${8} empty="None of the ${counted(simulated.data?.Flows ?? 0, "flow")} in the last 14 days." />`}
-    ${stored.ModifyIndex !== base.ModifyIndex && html`<${Overtaken} reload=${reload} />`}
-    <${Action} label="Save intention" ...${change} disabled=${!change || fault?.status === 400} done=${done} />`;
+        <${Field} label="Action" ...${bound("action")}
+          options=${["allow", "deny", L7, ...(old || isDeletion ? [["remove", "delete intention"]] : [])]} />
+        <${Field} label="Description" ...${bound("description")} />
+      </div>
+      ${isByRequest && html`<${Permissions} permissions=${form.permissions} text=${form.json} change=${draft.set} />`}
+      <h3>Preview</h3>
+      ${
+        isByRequest &&
+        html`
+        <div class="fields">
+          <${Field} label="Test method" ...${tested("method")} /><${Field} label="Test path" ...${tested("path")} />
+        </div>`
+      }
+      ${!change && html`<p class="faint">Correct the marked fields to see the preview.</p>`}
+      <${Problem} error=${lint.error} />
+      ${
+        hasPreview &&
+        written &&
+        html`
+        <${Loaded} of=${[lint, why]}>${(remarks, told) => {
+          const warnings = [...(isDeletion ? [] : unknown), ...remarks.map((remark) => remark.Text)];
+          return html`
+            ${warnings.map((warning) => html`<p class="note warn">${warning}</p>`)}
+            ${!warnings.length && html`<p class="note good">No lint warnings.</p>`}
+            <${Explanation} of=${told} />`;
+        }}<//>`
+      }
+      ${
+        hasPreview &&
+        html`
+        <${Gaps} of=${simulated.data} />
+        ${
+          simulated.data?.FilteredByACLs &&
+          html`
+          <p class="note warn">Flows are filtered by ACLs. This change may affect traffic that you cannot see.</p>`
+        }
+        <${Table} title="Affected traffic" of=${simulated} rows=${simulated.data?.Changes} columns=${CHANGES}
+          size=${8} empty="None of the ${counted(simulated.data?.Flows ?? 0, "flow")} in the last 14 days." />`
+      }
+    <//>`;
 }

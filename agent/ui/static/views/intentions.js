@@ -3,12 +3,13 @@
 import { useState } from "../vendor/hooks.js";
 import { amend, go, here } from "../address.js";
 import { part, usePolled } from "../api.js";
-import { useIntentions, useOwners } from "../decisions.js";
+import { sourceOf, useIntentions, useOwners } from "../decisions.js";
 import { HostDenies } from "../host-denies.js";
-import { Card, Drawer, Field, Heading, Loaded, Tabs, badge, cut, html, link, toneOf } from "../parts.js";
+import { Card, Field, Heading, Loaded, Tabs, badge, cut, html, link, toneOf } from "../parts.js";
 import { Exports, Table } from "../table.js";
 import { ENDS } from "../traffic.js";
 import { IntentionEditor } from "./intention.js";
+import { Drawer } from "../drawer.js";
 
 const SIDE_MAX = 40;
 const COLUMNS = [...ENDS, ["Action", "Action", badge], ["Precedence"], ["Description"], ["Owner"]];
@@ -36,14 +37,15 @@ function Matrix({ intentions: { rows, own, holds }, query }) {
         <thead><tr>
           <th scope="col" class="faint">from ↓ to →</th>${across.map((to) => html`<th scope="col">${title(to)}</th>`)}
         </tr></thead>
-        <tbody>${sources.slice(0, SIDE_MAX).map((from) => html`
-          <tr><th scope="row">${title(from)}</th>${across.map((to) => cell(from, to))}</tr>`)}
+        <tbody>${sources.slice(0, SIDE_MAX).map(
+          (from) => html`
+          <tr><th scope="row">${title(from)}</th>${across.map((to) => cell(from, to))}</tr>`,
+        )}
         </tbody>
       </table></div>
       <p class="pages">
         A filled cell has its own intention. The others come from a wildcard intention or the default.
-        ${Math.max(sources.length, destinations.length) > SIDE_MAX &&
-          ` Only ${SIDE_MAX} names are shown per axis.`}
+        ${Math.max(sources.length, destinations.length) > SIDE_MAX && ` Only ${SIDE_MAX} names are shown per axis.`}
       </p>
     <//>`;
 }
@@ -56,8 +58,9 @@ function Pair() {
   }
   return html`
     <form class="stack" onSubmit=${next}>
-      <${Field} label="Source" placeholder="a service, or *" required value=${source} set=${setSource} />
-      <${Field} label="Destination" placeholder="a service, or *" required value=${destination} set=${setDestination} />
+      <${Field} label="Source" placeholder="a service, or *" required pattern=".*\\S.*" value=${source} set=${setSource} />
+      <${Field} label="Destination" placeholder="a service, or *" required pattern=".*\\S.*"
+        value=${destination} set=${setDestination} />
       <div><button class="primary">Continue</button></div>
     </form>`;
 }
@@ -68,6 +71,11 @@ export default function Intentions({ query }) {
   const intentions = useIntentions();
   const { entries, otherwise } = intentions;
   const rows = useOwners(intentions.rows);
+  const { service } = query;
+  const mayApply = (row) =>
+    [sourceOf(row.Source).Peer ? "" : row.Source, row.Destination].some((name) =>
+      ["*", service.toLowerCase()].includes(name.toLowerCase()),
+    );
   const owner = rows?.find((row) => row.Source === source && row.Destination === destination)?.Owner;
   const matrix = () => html`<${Matrix} intentions=${intentions} query=${query} />`;
   return html`
@@ -78,14 +86,34 @@ export default function Intentions({ query }) {
     ${(byId.error || byId.data === null) && html`<p class="note warn">No intention with this ID was found.</p>`}
     <${HostDenies} />
     <${Tabs} names=${["list", "matrix"]} chosen=${tab} />
-    ${tab === "matrix" ? html`<${Loaded} of=${entries}>${matrix}<//>` : html`
-      <${Table} title="Intentions" of=${entries} rows=${rows} columns=${COLUMNS}
+    ${
+      service &&
+      tab !== "matrix" &&
+      html`
+      <p class="note" role="status">
+        These intentions name ${cut(service, 80)}, or have a wildcard that covers it.${" "}
+        ${link(here({ service: "" }), "Show all intentions")}
+      </p>`
+    }
+    ${
+      tab === "matrix"
+        ? html`<${Loaded} of=${entries}>${matrix}<//>`
+        : html`
+      <${Table} title="Intentions" of=${entries} rows=${service ? rows?.filter(mayApply) : rows} columns=${COLUMNS}
         actions=${(row) => link(here({ source: row.Source, destination: row.Destination }), "Edit")}
-        empty="No intentions found." />`}
-    ${source && destination ? html`
+        empty="No intentions found." />`
+    }
+    ${
+      source && destination
+        ? html`
       <${Drawer} key=${[source, destination].join()} title="${source} → ${destination}" close=${close}>
-        ${owner && html`
-          <p class="note warn">This intention belongs to "${owner}", whose next run may undo a change.</p>`}
+        ${
+          owner &&
+          html`
+          <p class="note warn">This intention belongs to "${owner}", whose next run may undo a change.</p>`
+        }
         <${IntentionEditor} source=${source} destination=${destination} done=${close} />
-      <//>` : query.new && html`<${Drawer} title="New intention" close=${close}><${Pair} /><//>`}`;
+      <//>`
+        : query.new && html`<${Drawer} title="New intention" close=${close}><${Pair} /><//>`
+    }`;
 }

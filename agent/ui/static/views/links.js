@@ -77,17 +77,27 @@ export default function Links() {
   const peerings = usePolled(!isRemote() && peer.length > 0 && "peerings");
   const streamOf = ({ Name }) => peerings.data?.find((one) => one.Name === Name)?.StreamStatus;
   const mesh = usePolled(!isRemote() && "internal/mesh-check").data;
-  const gateways = Object.entries(mesh ? { "": mesh, ...mesh.Sites } : {})
-    .flatMap(([Site, one]) => one.Gateways.Instances.map((gateway) => ({ ...gateway, Site })));
+  const gateways = Object.entries(mesh ? { "": mesh, ...mesh.Sites } : {}).flatMap(([Site, one]) =>
+    one.Gateways.Instances.map((gateway) => ({ ...gateway, Site })),
+  );
   return html`
     <${Heading} title="Links" />
     <${Replication} diagnosis=${diagnosis} />
-    ${(datacenter.length > 0 || !peer.length) && html`
-      <${Table} title="Links" of=${links} rows=${datacenter} columns=${LINKS} empty="This datacenter has no links." />`}
+    ${
+      (datacenter.length > 0 || !peer.length) &&
+      html`
+      <${Table} title="Links" of=${links} rows=${datacenter} columns=${LINKS} empty="This datacenter has no links." />`
+    }
     ${secondaries.length > 0 && html`<${Table} title="Secondaries" rows=${secondaries} columns=${SECONDARIES} />`}
-    ${peer.length > 0 && html`
-      <${Table} title="Peerings" rows=${peer.map((one) => ({ ...one, ...streamOf(one) }))} columns=${PEERS} />`}
+    ${
+      peer.length > 0 &&
+      html`
+      <${Table} title="Peerings" rows=${peer.map((one) => ({ ...one, ...streamOf(one) }))} columns=${PEERS} />`
+    }
     ${gateways.length > 0 && html`<${Table} title="Mesh gateways" rows=${gateways} columns=${GATEWAYS} />`}
-    ${overrides.data?.length > 0 && html`
-      <${Table} title="Local overrides" of=${overrides} rows=${overrides.data} columns=${OVERRIDES} />`}`;
+    ${
+      overrides.data?.length > 0 &&
+      html`
+      <${Table} title="Local overrides" of=${overrides} rows=${overrides.data} columns=${OVERRIDES} />`
+    }`;
 }

@@ -1,26 +1,32 @@
 // The lock sessions of a node, which an operator can invalidate.
 
 import { call, cli, part, useAsked, useLive } from "../api.js";
-import { Action, code, cut, html, tags } from "../parts.js";
+import { code, cut, html, tags } from "../parts.js";
 import { me } from "../session.js";
 import { Table } from "../table.js";
+import { Action } from "../action.js";
 
-const checksOf = ({ Checks, NodeChecks, ServiceChecks }) =>
-  [...new Set([Checks, NodeChecks, ServiceChecks?.map((check) => check.ID)].flatMap((ids) => ids ?? []))];
+const checksOf = ({ Checks, NodeChecks, ServiceChecks }) => [
+  ...new Set([Checks, NodeChecks, ServiceChecks?.map((check) => check.ID)].flatMap((ids) => ids ?? [])),
+];
 const COLUMNS = [
   ["Name"],
   ["ID", "ID", code],
+  ["Create index", "CreateIndex", String],
   ["TTL"],
   ["Lock delay", (session) => `${session.LockDelay / 1e9}s`],
   ["Behavior"],
   ["Checks", checksOf, tags],
 ];
 
-function invalidate({ ID, Name, Behavior }) {
-  const effect = Behavior === "delete" ? "The keys that it has locked are deleted." : "Its locks are released.";
-  const title = Name ? `"${cut(Name, 80)}" (${ID})` : ID;
+function invalidate({ ID, Name, Node, Behavior, LockDelay }) {
+  const locks = Behavior === "delete" ? "The keys that it has locked are deleted." : "Its locks are released.";
+  const delay = LockDelay
+    ? ` No other session can take them for at least ${LockDelay / 1e9} s; a key's page shows the time left.`
+    : "";
   return html`
-    <${Action} key=${ID} label="Invalidate" sure="Invalidate the session ${title}? ${effect}"
+    <${Action} key=${ID} label="Invalidate" object="the session ${Name ? `"${cut(Name, 80)}" (${ID})` : ID} on ${Node}"
+      effect="${locks}${delay} Its program is not stopped."
       run=${() => call("PUT", `session/destroy/${part(ID)}`)} command=${cli("session destroy", ID)} />`;
 }
 
@@ -35,5 +41,5 @@ export function LockSessions({ node }) {
     : "You need session:read on this node to see its lock sessions.";
   return html`
     <${Table} title="Lock sessions" of=${isReadable ? sessions : [sessions, access]} rows=${sessions.data}
-      columns=${COLUMNS} actions=${invalidate} empty=${empty} />`;
+      columns=${COLUMNS} actions=${invalidate} keyOf=${(session) => session.ID} empty=${empty} />`;
 }

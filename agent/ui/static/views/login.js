@@ -1,9 +1,10 @@
 // Logging in with a token, or at an OpenID provider, which sends the browser back to /ui/oidc/callback.
 
 import { useEffect, useState } from "../vendor/hooks.js";
-import { watchNavigation } from "../address.js";
+import { asked, watchNavigation } from "../address.js";
 import { call, keepToken, token } from "../api.js";
 import { Card, Field, Heading, Problem, html } from "../parts.js";
+import { loadPage } from "../drafts.js";
 
 const CALLBACK = "/ui/oidc/callback";
 const INVALID = "Invalid token. Enter the SecretID of a token that exists and has not expired.";
@@ -13,15 +14,16 @@ const currentAddress = () => location.pathname + location.search;
 /** Reloads the UI, so that nothing remains of what another token could read. */
 function enter(secret, back) {
   keepToken(secret);
-  location.replace(/^\/ui\/(?!login|oidc)\w*(\?|$)/.test(back) ? back : "/ui/");
+  loadPage(/^\/ui\/(?!login|oidc)\w*(\?|$)/.test(back) ? back : "/ui/");
 }
 
 async function withToken(secret, back) {
   // `fetch` cannot send other characters in a header.
   if (!/^[!-~]+$/.test(secret)) throw new Error(INVALID);
   const hasNavigated = watchNavigation();
-  await call("GET", "acl/token/self", undefined, { secret })
-    .catch((error) => Promise.reject(error.status === 403 ? new Error(INVALID) : error));
+  await call("GET", "acl/token/self", undefined, { secret }).catch((error) =>
+    Promise.reject(error.status === 403 ? new Error(INVALID) : error),
+  );
   sessionStorage.removeItem("made-here");
   enter(secret, hasNavigated() ? currentAddress() : back);
 }
@@ -35,7 +37,7 @@ async function leaveForProvider(AuthMethod, back) {
   sessionStorage.setItem("oidc", JSON.stringify({ AuthMethod, ClientNonce, back }));
   localStorage.setItem("auth-method", AuthMethod);
   // After a logout or a refusal, the provider's own session would log the same user in again, without a password.
-  location.assign(AuthURL + (localStorage.getItem("fresh-login") ? "&prompt=login" : ""));
+  loadPage(AuthURL + (localStorage.getItem("fresh-login") ? "&prompt=login" : ""), { replace: false });
 }
 
 /** The nonce binds the answer to this tab: nobody can log its reader in as somebody else. */
@@ -58,7 +60,7 @@ export default function Login({ query, me }) {
   const [method, setMethod] = useState(query.method ?? localStorage.getItem("auth-method") ?? "");
   const [error, setError] = useState();
   useEffect(() => {
-    if (location.pathname === CALLBACK) comeBack(query).catch(setError);
+    if (location.pathname === CALLBACK) comeBack(asked()).catch(setError);
   }, []);
   const back = query.back ?? currentAddress();
   function skip() {

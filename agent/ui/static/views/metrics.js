@@ -4,7 +4,7 @@ import { part, usePolled } from "../api.js";
 import { Chart } from "../chart.js";
 import { Card, Loaded, html, link, nodeLink, toneOf } from "../parts.js";
 import { Table } from "../table.js";
-import { ENDS, Gaps, SIGNALS, edgeAddress, errorShare, latency, percent, useFlows } from "../traffic.js";
+import { ENDS, Gaps, SIGNALS, edgeAddress, errorShare, errors, latency, percent, rate, useFlows } from "../traffic.js";
 import { Subsets } from "./subsets.js";
 import { statusOf, useEntries } from "./timeline.js";
 
@@ -30,11 +30,18 @@ function charts(response, bySubset, marks) {
     const byTime = new Map(rows.map((row) => [Date.parse(row.Time), row]));
     return { name, tone, values: times.map((at) => valueOf(byTime.get(at))) };
   }
-  const subsets = [...Map.groupBy(bySubset.filter((row) => row.Subset), (row) => row.Subset)]
-    .sort(([a], [b]) => a.localeCompare(b)).slice(0, SUBSETS_MAX);
-  const each = (name, valueOf) => subsets.length
-    ? [...subsets.map(([subset, rows]) => series(subset, rows, valueOf)), series("total", totals, valueOf, "plain")]
-    : [series(name, totals, valueOf)];
+  const subsets = [
+    ...Map.groupBy(
+      bySubset.filter((row) => row.Subset),
+      (row) => row.Subset,
+    ),
+  ]
+    .sort(([a], [b]) => a.localeCompare(b))
+    .slice(0, SUBSETS_MAX);
+  const each = (name, valueOf) =>
+    subsets.length
+      ? [...subsets.map(([subset, rows]) => series(subset, rows, valueOf)), series("total", totals, valueOf, "plain")]
+      : [series(name, totals, valueOf)];
   const denied = series("denied", totals, (row) => (row?.Denied ? (row.Rate * row.Denied) / row.Requests : 0), "warn");
   const rates = [...each("total", (row) => row?.Rate ?? 0), ...(denied.values.some(Boolean) ? [denied] : [])];
   const latencies = subsets.length
@@ -71,24 +78,35 @@ export function History({ since, ...ends }) {
     </div><//>`;
 }
 
+/** A retry hides a failure from the caller, so an instance is judged by its attempts. */
+const triesErrorShare = ({ ActualSuccess }) => (ActualSuccess == null ? null : 1 - ActualSuccess);
 const INSTANCES = [
-  ["Instance"], ["Node", "Node", nodeLink], ["Proxy port", "Port", String], ["Requests"], ["Failed"],
-  ...SIGNALS.slice(0, -1),
+  ["Instance"],
+  ["Node", "Node", nodeLink],
+  ["Proxy port", "Port", String],
+  ["Attempts", "Tries"],
+  ["Failed", "FailedTries"],
+  ["Rate", "ActualRate", rate],
+  ["Errors", triesErrorShare, errors],
+  ...SIGNALS.slice(2, -1),
 ];
 
 /** The flow log knows an instance by the node and port of its proxy. Those with the most failures come first. */
 function Instances({ name, since }) {
   const flows = useFlows({ destination: name, since, by: "node,port" });
   const proxies = usePolled(`catalog/connect/${part(name)}`, 15_000);
-  const registered = (proxies.data ?? []).filter((one) => one.ServiceKind).map((one) => ({
-    Instance: one.ServiceProxy?.DestinationServiceID || one.ServiceID,
-    Node: one.Node,
-    Port: one.ServiceProxy?.Config?.bind_port ?? one.ServicePort,
-  }));
-  const counted = flows.rows?.filter((flow) => flow.CountedBy === "destination") ?? [];
+  const registered = (proxies.data ?? [])
+    .filter((one) => one.ServiceKind)
+    .map((one) => ({
+      Instance: one.ServiceProxy?.DestinationServiceID || one.ServiceID,
+      Node: one.Node,
+      Port: one.ServiceProxy?.Config?.bind_port ?? one.ServicePort,
+    }));
+  const counted = flows.rows?.filter((flow) => flow.CountedBy !== "source") ?? [];
   const rows = [...Map.groupBy([...registered, ...counted], (one) => `${one.Node}:${one.Port}`).values()]
-    .map((parts) => Object.assign({ Requests: 0, Failed: 0 }, ...parts))
-    .sort((a, b) => b.Failed - a.Failed);
+    .map((parts) => Object.assign({ Tries: 0, Denied: 0 }, ...parts))
+    .map((row) => ({ ...row, FailedTries: Math.round((row.Tries - row.Denied) * triesErrorShare(row)) }))
+    .sort((a, b) => b.FailedTries - a.FailedTries);
   return html`
     <${Table} title="Traffic by instance" of=${[flows, proxies]} rows=${rows} columns=${INSTANCES} size=${10}
       empty="No instance has a proxy.">

@@ -30,8 +30,10 @@ const HOSTS = [
 ];
 
 /** The servers put commands between backticks. */
-const withCommands = (sentence) => sentence.split("`").map((piece, at) =>
-  (at % 2 ? html`<code class="mono">${piece}</code>` : html`<bdi>${piece}</bdi>`));
+const withCommands = (sentence) =>
+  sentence
+    .split("`")
+    .map((piece, at) => (at % 2 ? html`<code class="mono">${piece}</code>` : html`<bdi>${piece}</bdi>`));
 
 function lagOf({ Phase, Home, LagSeconds }) {
   if (Phase === "final") return { value: "–", note: "Copying has ended" };
@@ -58,10 +60,17 @@ function shown(status) {
 
 export function Migration({ found }) {
   const left = new Set(found.data.HostsLeft);
-  const hosts = found.data.Hosts.filter((host) => left.has(host.Node) || !host.Reporting
-    || [host.ConsulSidecars, host.Differences, host.Problems].some((all) => all.length));
+  const hosts = found.data.Hosts.filter(
+    (host) =>
+      left.has(host.Node) ||
+      !host.Reporting ||
+      [host.ConsulSidecars, host.Differences, host.Problems].some((all) => all.length),
+  );
   return html`
     <${Card} title="Migration from Consul"><${Loaded} of=${found}>${shown}<//><//>
-    ${hosts.length > 0 && html`
-      <${Table} title="Hosts that need attention" rows=${hosts} columns=${HOSTS} size=${10} />`}`;
+    ${
+      hosts.length > 0 &&
+      html`
+      <${Table} title="Hosts that need attention" rows=${hosts} columns=${HOSTS} size=${10} />`
+    }`;
 }

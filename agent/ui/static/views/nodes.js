@@ -5,7 +5,21 @@ import { to } from "../address.js";
 import { part, useLive, usePolled } from "../api.js";
 import { overall, parseChecks, useProblems, worst, worstFirst } from "../catalog.js";
 import {
-  Card, Facts, Heading, Loaded, Tabs, badge, code, html, instanceLink, link, nodeLink, pairs, serviceLink, tags, text,
+  Card,
+  Facts,
+  Heading,
+  Loaded,
+  Tabs,
+  badge,
+  code,
+  html,
+  instanceLink,
+  link,
+  nodeLink,
+  pairs,
+  serviceLink,
+  tags,
+  text,
   time,
 } from "../parts.js";
 import { TimeRange, sinceOr } from "../range.js";
@@ -73,8 +87,9 @@ function Certificates({ member, me }) {
       Expires: own.error ? text(own.error.message) : own.data && time(own.data.EndsMs),
       Key: code(member.Key),
       "Cluster CA": member.Issuer && code(member.Issuer),
-      "Mesh roots": mesh?.Bundles.find((one) => mesh.Bundles.length === 1 || one.Nodes.includes(member.Node))
-        ?.Roots.map(code),
+      "Mesh roots": mesh?.Bundles.find(
+        (one) => mesh.Bundles.length === 1 || one.Nodes.includes(member.Node),
+      )?.Roots.map(code),
     }} /><//>`;
 }
 
@@ -108,7 +123,10 @@ function Details({ Node, Services, me }) {
       columns=${checkColumns(refused).toSpliced(2, 1)} />
     <${Table} title="Services" rows=${Object.values(Services ?? {})} columns=${serviceColumns(name)} />
     <${Table} title="Round-trip times" rows=${trips.sort((a, b) => a[1] - b[1])} size=${10}
-      columns=${[["To", 0, nodeLink], ["Estimate", 1, latency]]} empty="No estimates yet." />`;
+      columns=${[
+        ["To", 0, nodeLink],
+        ["Estimate", 1, latency],
+      ]} empty="No estimates yet." />`;
 }
 
 function Node({ name, tab, me }) {

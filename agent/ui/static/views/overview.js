@@ -4,7 +4,19 @@ import { to } from "../address.js";
 import { usePolled } from "../api.js";
 import { CHECKS, useHealth, worstFirst } from "../catalog.js";
 import {
-  Heading, Lazy, Problem, Tile, badge, html, link, nodeLink, number, sum, tags, time, withCode,
+  Heading,
+  Lazy,
+  Problem,
+  Tile,
+  badge,
+  html,
+  link,
+  nodeLink,
+  number,
+  sum,
+  tags,
+  time,
+  withCode,
 } from "../parts.js";
 import { RefusedTraffic, useRefusedTraffic } from "../refused-traffic.js";
 import { Refused, useRefused } from "../refused.js";
@@ -13,15 +25,24 @@ import { isRemote } from "../sites.js";
 import { Table } from "../table.js";
 import { ENDS, Gaps, edgeAddress, errorShare, errors, isFailing, rate, useFlows } from "../traffic.js";
 import { Changes } from "./timeline.js";
+import { UnboundRoutes } from "../unbound-routes.js";
 
 const CONDITIONS = [
-  ["Status", "Status", badge], ["Node", "Node", nodeLink], ["Process"], ["Part"],
-  ["Problem", "Problem", withCode], ["Remedy", "Remedy", withCode],
+  ["Status", "Status", badge],
+  ["Node", "Node", nodeLink],
+  ["Process"],
+  ["Part"],
+  ["Problem", "Problem", withCode],
+  ["Remedy", "Remedy", withCode],
 ];
 const lastProblem = ({ LastDenied, LastFailed }) =>
   new Date(LastFailed ?? 0) > new Date(LastDenied ?? 0) ? LastFailed : LastDenied;
 const CALLS = [
-  ...ENDS, ["Errors", errorShare, errors], ["Failed"], ["Denied"], ["Denied by", "DeniedBy", tags],
+  ...ENDS,
+  ["Errors", errorShare, errors],
+  ["Failed"],
+  ["Denied"],
+  ["Denied by", "DeniedBy", tags],
   ["Last seen", lastProblem, time],
 ];
 
@@ -70,28 +91,36 @@ export default function Overview({ me }) {
   const refused = useRefused().data;
   const traffic = useRefusedTraffic();
   const conditions = [...(traffic?.servers ?? []), ...(reported ?? [])];
-  const { refusedInstances = [], refusedNodes = [] } =
-    Object.groupBy(refused ?? [], (one) => (one.ServiceID ? "refusedInstances" : "refusedNodes"));
+  const { refusedInstances = [], refusedNodes = [] } = Object.groupBy(refused ?? [], (one) =>
+    one.ServiceID ? "refusedInstances" : "refusedNodes",
+  );
   const calls = flows.rows?.filter((flow) => flow.Denied || isFailing(flow));
   const [names, ailing, instances, passing, maintenance = 0] = services.data ?? [];
-  const { failing = [], planned = [] } =
-    Object.groupBy(problems.data ?? [], (check) => (check.Status === "maintenance" ? "planned" : "failing"));
+  const { failing = [], planned = [] } = Object.groupBy(problems.data ?? [], (check) =>
+    check.Status === "maintenance" ? "planned" : "failing",
+  );
   const nodesOf = (checks) => problems.data && new Set(checks.filter((one) => !one.ServiceID).map((c) => c.Node)).size;
-  const ofNodes = refusedNodes.length && !nodesOf(failing)
-    ? verdict(problems, refusedNodes.length, "refused")
-    : verdict(problems, nodesOf(failing), "with problems", "all passing", "node");
+  const ofNodes =
+    refusedNodes.length && !nodesOf(failing)
+      ? verdict(problems, refusedNodes.length, "refused")
+      : verdict(problems, nodesOf(failing), "with problems", "all passing", "node");
   const unplanned = instances && instances - passing - maintenance;
-  const ofServices = (count, what, refusals) => (refusals && !count
-    ? verdict(services, refusals, "refused")
-    : verdict(services, count, what, maintenance ? "no problems" : "all passing", "service", "node"));
+  const ofServices = (count, what, refusals) =>
+    refusals && !count
+      ? verdict(services, refusals, "refused")
+      : verdict(services, count, what, maintenance ? "no problems" : "all passing", "service", "node");
   const noneFails = planned.length ? "No checks fail outside of maintenance." : "All checks are passing.";
   const allPass = refused?.length ? "The catalog has no failing checks, but it lacks the refused updates." : noneFails;
   return html`
     <${Heading} title="Overview" />
     <${Problem} error=${!problems.error && (services.error ?? flows.error)} />
     ${ca.data?.Alarms.map((alarm) => html`<p class="note warn"><a href=${to("ca")}>Mesh CA</a>: ${alarm}</p>`)}
-    ${migration.data && migration.data.Phase !== "none" && html`
-      <${Lazy} load=${() => import("./migration.js")} part="Migration" found=${migration} />`}
+    ${
+      migration.data &&
+      migration.data.Phase !== "none" &&
+      html`
+      <${Lazy} load=${() => import("./migration.js")} part="Migration" found=${migration} />`
+    }
     <${Gaps} of=${flows.data} />
     <div class="tiles" aria-busy=${[services, nodes, flows].some((one) => one.data === undefined && !one.error)}>
       <${Tile} label="Services" href=${to("services")} value=${names}
@@ -106,15 +135,22 @@ export default function Overview({ me }) {
         ...${ofTraffic(flows, traffic?.Refusals)} />
     </div>
     <${RefusedTraffic} found=${traffic} />
-    ${conditions.length > 0 && html`
+    ${
+      conditions.length > 0 &&
+      html`
       <${Table} title="Problems of the servers and this agent" rows=${worstFirst(conditions)} columns=${CONDITIONS}
-        size=${10} />`}
+        size=${10} />`
+    }
     <${Refused} rows=${refused} />
+    <${UnboundRoutes} />
     <${Table} title="Failing checks" of=${problems} rows=${worstFirst(failing)} columns=${CHECKS} size=${10}
       empty=${seesAll("service", "node") ? allPass : "No failing checks are visible to you."} />
     ${planned.length > 0 && html`<${Table} title="In maintenance" rows=${planned} columns=${CHECKS} size=${10} />`}
-    ${calls?.length > 0 && html`
+    ${
+      calls?.length > 0 &&
+      html`
       <${Table} title="Denied and failing calls" rows=${calls} columns=${CALLS} size=${10}
-        actions=${(flow) => link(edgeAddress(flow), "Why?")} />`}
+        actions=${(flow) => link(edgeAddress(flow), "Why?")} />`
+    }
     <${Changes} title="Changes in the last hour" since="1h" limit=${200} size=${10} />`;
 }

@@ -4,16 +4,39 @@ import { h } from "../vendor/preact.js";
 import { amend, asked, to } from "../address.js";
 import { part, useLive } from "../api.js";
 import {
-  health, isPartial, isProxyProblem, overall, useServices, withMaintenance, worst, worstFirst,
+  health,
+  isPartial,
+  isProxyProblem,
+  overall,
+  useServices,
+  withMaintenance,
+  worst,
+  worstFirst,
 } from "../catalog.js";
 import {
-  Field, Heading, Lazy, Tabs, Tile, badge, counted, hostPort, html, instanceLink, lines, link, nodeLink, number, pairs,
-  serviceLink, tags, toned,
+  Field,
+  Heading,
+  Lazy,
+  Tabs,
+  Tile,
+  badge,
+  counted,
+  hostPort,
+  html,
+  instanceLink,
+  lines,
+  link,
+  nodeLink,
+  number,
+  pairs,
+  serviceLink,
+  tags,
+  toned,
 } from "../parts.js";
 import { MONTH, TimeRange, sinceOr } from "../range.js";
 import { Refused, checkColumns, ofInstance, ofService, unlessRefused, useRefused } from "../refused.js";
 import { Table } from "../table.js";
-import { errorShare, errors, latency, percent, rate, useFlows } from "../traffic.js";
+import { errorShare, errors, latency, percent, rate, rateOr, useFlows } from "../traffic.js";
 import { Changes } from "./timeline.js";
 
 /** A gateway receives its requests from outside the mesh, so they are counted as its outbound traffic. */
@@ -23,7 +46,10 @@ const isComplete = ({ data }) => data && !data.FilteredByACLs && !data.Silent?.l
 /** A mesh gateway relays encrypted bytes, so it reports no calls. */
 const idleNote = (kind) => (kind === "mesh-gateway" ? "counted at the services" : "no inbound traffic");
 
-const USUAL_RANGES = new Map([["traffic", "30m"], ["history", "24h"]]);
+const USUAL_RANGES = new Map([
+  ["traffic", "30m"],
+  ["history", "24h"],
+]);
 const HEALTHS = [["", "any"], "critical", "warning", "maintenance", "passing"];
 const KINDS = new Map([
   ["in the mesh", (mesh) => ["sidecar", "native"].includes(mesh)],
@@ -62,9 +88,18 @@ function Services({ query }) {
     ["Service", "Name", serviceLink],
     ["Health", "Status", unlessRefused(refused.data, ofService, overall)],
     ["Instances"],
-    ["Passing", "Passing", (count, row) => share(count, row, refused.data?.some((one) => ofService(one, row)))],
+    [
+      "Passing",
+      "Passing",
+      (count, row) =>
+        share(
+          count,
+          row,
+          refused.data?.some((one) => ofService(one, row)),
+        ),
+    ],
     ["Mesh"],
-    ["Rate", (service) => flowOf(service)?.Rate, (each, service) => (each ? rate(each) : idle(service))],
+    ["Rate", (service) => flowOf(service)?.Rate, rateOr(idle)],
     ["Errors", (service) => errorShare(flowOf(service)), errors],
     ["Denied", (service) => flowOf(service)?.Denied || null],
     ["p99", (service) => flowOf(service)?.P99Ms, latency],
@@ -92,16 +127,22 @@ function Service({ name, tab = "instances" }) {
   const flows = useFlows({ [end]: name, by: end, since });
   const flow = flows.rows?.[0];
   const unit = flow?.Protocol === "tcp" ? "connection" : "request";
-  const refused = [name, `${name}-sidecar-proxy`].flatMap((one) => useRefused(one).data ?? []);
+  const refused = [useRefused(name), useRefused(`${name}-sidecar-proxy`)].flatMap(({ data }) => data ?? []);
   const passing = instances.data?.filter((one) => worst(one.Checks) === "passing" && !one.Guarded).length;
   const held = instances.data?.filter((one) => one.Guarded).length;
   // The modules for charts and graphs are loaded only when their tab is opened.
   const tabs = new Map([
     ["instances", () => html`<${Instances} ...${{ name, instances, refused }} />`],
-    ["traffic", () => html`
-      <${Lazy} key="traffic" load=${() => import("./metrics.js")} part="Traffic" ...${{ name, end, since }} />`],
-    ["routing", () => html`
-      <${Lazy} key="routing" load=${() => import("./chain.js")} part="Routing" ...${{ name, kind, since }} />`],
+    [
+      "traffic",
+      () => html`
+      <${Lazy} key="traffic" load=${() => import("./metrics.js")} part="Traffic" ...${{ name, end, since }} />`,
+    ],
+    [
+      "routing",
+      () => html`
+      <${Lazy} key="routing" load=${() => import("./chain.js")} part="Routing" ...${{ name, kind, since }} />`,
+    ],
     ["history", () => html`<${Changes} service=${name} since=${since} />`],
   ]);
   const chosen = tabs.has(tab) ? tab : "instances";
@@ -109,13 +150,22 @@ function Service({ name, tab = "instances" }) {
     <${Heading} title=${name} above=${kind ? link(to("gateways"), "Gateways") : link(to("services"), "Services")}>
       <${TimeRange} since=${since} longer=${chosen === "history" ? MONTH : []} />
       <a class="button" href=${to("topology", { service: name })}>Topology</a>
-      <a class="button" href=${to("intentions", { intentions: name })}>Intentions</a>
+      <a class="button" href=${to("intentions", { service: name })}>Intentions</a>
     <//>
-    ${held > 0 && html`
+    ${
+      held > 0 &&
+      html`
       <p class="note warn" role="status">Too many instances failed at once, so the health guard keeps ${held} of them
-        ${" "}in results for one window. To remove them now, run <code>rostra operator guard release</code>.</p>`}
-    ${instances.data?.flatMap((one) => one.Checks).filter(isProxyProblem).slice(0, 5).map((check) => html`
-      <p class="note warn"><b>Proxy problem on ${check.Node}:</b> ${check.Output}</p>`)}
+        ${" "}in results for one window. To remove them now, run <code>rostra operator guard release</code>.</p>`
+    }
+    ${instances.data
+      ?.flatMap((one) => one.Checks)
+      .filter(isProxyProblem)
+      .slice(0, 5)
+      .map(
+        (check) => html`
+      <p class="note warn"><b>Proxy problem on ${check.Node}:</b> ${check.Output}</p>`,
+      )}
     <${Refused} rows=${refused} />
     <div class="tiles">
       <${Tile} label=${asked().until ? "Passing now" : "Passing"} value=${passing}

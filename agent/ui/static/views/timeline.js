@@ -60,22 +60,28 @@ const COLUMNS = [
 export const undoLink = ({ Index }) => html`<a class="button" href=${here({ undo: Index })}>Undo…</a>`;
 
 /** The drawer that an `undoLink` opens. */
-export const UndoDrawer = () => asked().undo && html`
+export const UndoDrawer = () =>
+  asked().undo &&
+  html`
   <${Lazy} key=${asked().undo} load=${() => import("./undo.js")} part="Undo" index=${asked().undo} />`;
 
 export function Changes({ title = "Changes", since, service, node, kind, limit = ENTRIES_MAX, size }) {
   const found = useEntries(node ? `health-history/node/${part(node)}` : "timeline", { since, service, kind, limit });
   const columns = COLUMNS.filter(([name]) => !{ Service: service, Node: node }[name]);
-  const empty =
-    seesAll("service", "node", "intention") ? "No changes in this time range." : "No changes are visible to you.";
+  const empty = seesAll("service", "node", "intention")
+    ? "No changes in this time range."
+    : "No changes are visible to you.";
   return html`
     <${Table} title=${title} of=${found} rows=${found.rows} columns=${columns} size=${size} empty=${empty}
       actions=${(entry) => UNDOABLE.includes(entry.Kind) && undoLink(entry)}>
-      ${found.data && html`
+      ${
+        found.data &&
+        html`
         <p class="pages">
           ${found.data.More && `Only the last ${limit} changes are shown. `}
           The health history begins at ${time(found.data.HealthBegins)}.
-        </p>`}
+        </p>`
+      }
     <//>
     <${UndoDrawer} />`;
 }

@@ -1,24 +1,37 @@
 // Who calls whom, as the proxies have counted it. An edge opens its stats, and why it is allowed or denied.
 
-import { useMemo, useState } from "../vendor/hooks.js";
+import { useEffect, useMemo, useState } from "../vendor/hooks.js";
 import { amend, go, here, to, withQuery } from "../address.js";
-import { quoted, usePolled } from "../api.js";
+import { call, quoted, usePolled } from "../api.js";
 import { isPartial, useServices } from "../catalog.js";
 import { sourceOf, useIntentions } from "../decisions.js";
 import { Graph } from "../graph.js";
 import { HostDenies } from "../host-denies.js";
 import { shownSite, useAllSites } from "../other-sites.js";
 import {
-  Drawer, Facts, Field, Heading, Loaded, Switch, badge, bytes, counted, html, link, number, tags, time, toneOf, toned,
+  Facts,
+  Field,
+  Heading,
+  Loaded,
+  Switch,
+  badge,
+  bytes,
+  counted,
+  html,
+  link,
+  number,
+  tags,
+  time,
+  toneOf,
+  toned,
 } from "../parts.js";
 import { sites } from "../sites.js";
 import { TimeRange } from "../range.js";
 import { Table } from "../table.js";
-import {
-  ENDS, Gaps, SIGNALS, errorShare, isFailing, latency, percent, rate, security, useFlows,
-} from "../traffic.js";
+import { ENDS, Gaps, SIGNALS, errorShare, isFailing, latency, percent, rate, security, useFlows } from "../traffic.js";
 import { Explanation, IntentionEditor } from "./intention.js";
 import { History } from "./metrics.js";
+import { Drawer } from "../drawer.js";
 
 /** Subsets are drawn only in a graph with at most this many edges. */
 const EDGES_WITH_SUBSETS_MAX = 60;
@@ -103,17 +116,19 @@ export default function Topology({ query }) {
   const services = useServices();
   const flows = useFlows({ service, since });
   const [allRows, otherSites] = useAllSites(flows.rows, { isWanted: everywhere, since, service });
-  const { entries, decision } = useIntentions();
+  const { decision } = useIntentions();
   const rows = useMemo(
-    () => allRows
-      ?.map((flow) => ({ ...flow, Decision: decision(flow.Source, flow.Destination) }))
-      .filter((flow) => !problems || toneOfFlow(flow) !== "plain"),
-    [allRows, entries.data, problems],
+    () =>
+      allRows
+        ?.map((flow) => ({ ...flow, Decision: decision(flow.Source, flow.Destination) }))
+        .filter((flow) => !problems || toneOfFlow(flow) !== "plain"),
+    [allRows, decision, problems],
   );
   const isWanted = Boolean(versions || service) && rows?.length <= EDGES_WITH_SUBSETS_MAX;
   const subsets = useFlows({ destination: service, since, by: "destination,subset", isWanted });
   const graph = useMemo(
     () => drawn(rows, subsets.rows, services.data, query),
+    // eslint-disable-next-line react-hooks/exhaustive-deps -- `query` and the graph's links are made from the URL
     [rows, subsets.rows, services.data, location.search],
   );
   const picture = () => html`
@@ -127,8 +142,11 @@ export default function Topology({ query }) {
       <${Switch} label="Problems only" on=${problems} set=${(problems) => amend({ problems })} />
       <${Switch} label="Idle services" on=${idle} set=${(idle) => amend({ idle })} />
       ${!service && html`<${Switch} label="Subsets" on=${versions} set=${(versions) => amend({ versions })} />`}
-      ${sites.names?.length > 1 && html`
-        <${Switch} label="All datacenters" on=${everywhere} set=${(everywhere) => amend({ everywhere })} />`}
+      ${
+        sites.names?.length > 1 &&
+        html`
+        <${Switch} label="All datacenters" on=${everywhere} set=${(everywhere) => amend({ everywhere })} />`
+      }
       <${Field} label="Service" placeholder="all" value=${service} set=${(service) => amend({ service })} />
       <${TimeRange} since=${since} />
     <//>
@@ -138,9 +156,14 @@ export default function Topology({ query }) {
     <${Table} title="Edges" rows=${rows?.toSorted((a, b) => b.Denied - a.Denied)} size=${20}
       columns=${[...ENDS, ...SIGNALS, ["Intention now", "Decision", badge]]}
       actions=${(flow) => link(opened(flow), "Why?")} empty="No traffic." />
-    ${source && destination && html`
+    ${
+      source &&
+      destination &&
+      html`
       <${Call} key=${[source, destination].join()} source=${source} destination=${destination} since=${since}
-        flow=${flows.rows?.find((flow) => flow.Source === source && flow.Destination === destination)} />`}`;
+        method=${query.method} route=${query.route} allows=${query.allows} isEditing=${Boolean(query.edit)}
+        flow=${flows.rows?.find((flow) => flow.Source === source && flow.Destination === destination)} />`
+    }`;
 }
 
 const flowMetrics = (flow) => ({
@@ -158,36 +181,82 @@ const flowMetrics = (flow) => ({
   "Last seen": time(flow.Last),
 });
 
-function Call({ source, destination, since, flow }) {
-  const [isEditing, setEditing] = useState(false);
-  const denied = useFlows({ source, destination, since, denied: true, by: "method,route" });
-  const [latest] = denied.rows?.toSorted((a, b) => b.Last.localeCompare(a.Last)) ?? [];
-  const request = latest?.Route?.startsWith("/") ? { method: latest.Method, path: latest.Route } : {};
+const ROUTES_CHECKED_MAX = 20;
+/** The route of a flow is a path, or a word such as "(others)". */
+const requestOf = ({ Method, Route }) => (Route?.startsWith("/") ? { method: Method, path: Route } : {});
+const explanation = (source, destination, request) =>
+  withQuery("connect/intentions/explain", { source, destination, ...request });
+
+/** {data} has the routes that were denied and still are, the latest first. */
+function useDeniedRoutes(source, destination, since, isWanted) {
+  const denied = useFlows({ source, destination, since, denied: true, by: "method,route", isWanted });
+  const { entries } = useIntentions();
+  const [found, show] = useState({});
+  const latest = denied.rows?.filter((row) => requestOf(row).path).toSorted((a, b) => b.Last.localeCompare(a.Last));
+  const routes = JSON.stringify(latest?.slice(0, ROUTES_CHECKED_MAX).map(({ Method, Route }) => ({ Method, Route })));
+  useEffect(() => {
+    if (!routes) return;
+    let isCurrent = true;
+    const check = async (row) =>
+      (await call("GET", explanation(source, destination, requestOf(row))))?.Allowed ? [] : [row];
+    Promise.all(JSON.parse(routes).map(check))
+      .then(
+        (rows) => ({ data: rows.flat() }),
+        (error) => ({ error }),
+      )
+      .then((result) => isCurrent && show(result));
+    return () => (isCurrent = false);
+  }, [source, destination, routes, entries.data]);
+  return denied.error ? { error: denied.error } : found;
+}
+
+/** The URL has the route that is shown or edited, so that neither later traffic nor a reload changes it. */
+function Call({ source, destination, since, method, route, allows, isEditing, flow }) {
   const { Peer: site, Name: remote } = sourceOf(destination);
-  const why = usePolled(!site && withQuery("connect/intentions/explain", { source, destination, ...request }));
-  const isDenied = why.data?.Allowed === false;
-  const decision = site ? html`
+  const denied = useDeniedRoutes(source, destination, since, !site);
+  const shown = route ? { Method: method, Route: route } : (denied.data?.[0] ?? {});
+  const request = requestOf(shown);
+  const why = usePolled(!site && explanation(source, destination, request));
+  const canAllow = why.data?.Allowed === false && !(route && !request.path);
+  const edit = () =>
+    go(here({ method: shown.Method, route: shown.Route, edit: true, allows: canAllow && (route ? "route" : "call") }));
+  const stopEditing = () => amend({ edit: "", allows: "", ...(allows === "call" && { method: "", route: "" }) });
+  const close = () => go(here({ source: "", destination: "", method: "", route: "", edit: "", allows: "" }));
+  const others = denied.data?.filter((one) => one.Method !== shown.Method || one.Route !== shown.Route);
+  const decision = site
+    ? html`
     <p class="note">
       The intentions of ${site} decide this call. To test it, run${" "}
       <code>rostra mesh check ${quoted(source)}</code> on a host
       of ${source}, and look for the steps of ${remote}.
-    </p>` : html`
+    </p>`
+    : html`
     <${HostDenies} source=${source} destination=${destination} />
     <h3>Current decision${request.path && ` for ${request.method} ${request.path}`}</h3>
     <${Loaded} of=${[why, denied]}>${(told) => html`
       <${Explanation} of=${told} />
       <div class="row">
-        <button class="primary" onClick=${() => setEditing(true)}>${isDenied ? "Allow…" : "Edit intention…"}</button>
+        <button class="primary" onClick=${edit}>${canAllow ? "Allow…" : "Edit intention…"}</button>
         <a class="button" href=${to("flows", { source, destination, since, by: "routes" })}>Show flows</a>
-      </div>`}
+      </div>
+      ${
+        others.length > 0 &&
+        html`
+        <${Table} title="Other denied routes" rows=${others} columns=${[["Method"], ["Route"]]} size=${5}
+          actions=${(one) => link(here({ method: one.Method, route: one.Route }), "Why?")} />`
+      }`}
     <//>`;
   return html`
-    <${Drawer} title="${source} → ${destination}" close=${() => go(here({ source: "", destination: "" }))}>
-      ${isEditing ? html`
-        <${IntentionEditor} source=${source} destination=${destination} request=${request} allows=${isDenied}
-          done=${() => setEditing(false)} />` : html`
+    <${Drawer} title="${source} → ${destination}" close=${close}>
+      ${
+        isEditing
+          ? html`
+        <${IntentionEditor} source=${source} destination=${destination} allows=${Boolean(allows)}
+          request=${{ ...request, isChosen: allows === "route" }} done=${stopEditing} />`
+          : html`
         ${flow ? html`<${Facts} of=${flowMetrics(flow)} />` : html`<p class="empty">No traffic in this time range.</p>`}
         ${source === "(unknown)" ? html`<p class="note">This caller presented no mesh identity.</p>` : decision}
-        <${History} since=${since} source=${source} destination=${destination} />`}
+        <${History} since=${since} source=${source} destination=${destination} />`
+      }
     <//>`;
 }

@@ -3,8 +3,10 @@
 import { go, here } from "../address.js";
 import { call, cli, usePolled } from "../api.js";
 import { Diff, asText } from "../diff.js";
-import { Action, Drawer, Loaded, Problem, counted, html, number, text, time, toned } from "../parts.js";
+import { Loaded, Problem, counted, html, number, text, time, toned } from "../parts.js";
 import { Table } from "../table.js";
+import { Action } from "../action.js";
+import { Drawer } from "../drawer.js";
 
 const DIFFS_MAX = 3;
 const close = () => go(here({ undo: "" }));
@@ -16,9 +18,12 @@ export const Counts = ({ Delete, Change, Create }) => html`
     This will <b>delete ${number(Delete)}</b>, change ${number(Change)} and create ${counted(Create, "object")}.
   </p>`;
 
-export const Diffs = ({ changes }) => changes.map((one) => html`
+export const Diffs = ({ changes }) =>
+  changes.map(
+    (one) => html`
   <p>${actionBadge(one.Action)} <b>${text(one.Name)}</b>${one.Locked && ", which is locked"}</p>
-  <${Diff} before=${asText(one.From)} after=${asText(one.To)} />`);
+  <${Diff} before=${asText(one.From)} after=${asText(one.To)} />`,
+  );
 
 const Listed = ({ title, rows, total, last }) => html`
   <${Table} title=${title} rows=${rows} columns=${[["Kind"], ["Name"], last]} size=${10}>
@@ -32,16 +37,26 @@ function preview({ Index, Time, Counts: counts, Changes, Skipped, Conflicts, Err
     <p>The write was made at ${time(Time)}. Later changes are kept, and you can undo the undo.</p>
     <${Problem} error=${message && { message }} />
     ${total > 0 ? html`<${Counts} ...${counts} />` : html`<p class="note">There is nothing to undo.</p>`}
-    ${isPartial && html`
-      <${Listed} title="Cannot be restored" rows=${Conflicts} total=${Skipped} last=${["Reason", "Detail"]} />`}
-    ${total <= DIFFS_MAX && Changes.every((one) => "From" in one)
-      ? html`<${Diffs} changes=${Changes} />`
-      : html`<${Listed} title="Affected objects" rows=${Changes} total=${total}
-        last=${["Action", "Action", actionBadge]} />`}
-    ${total > 0 && !message && html`
+    ${
+      isPartial &&
+      html`
+      <${Listed} title="Cannot be restored" rows=${Conflicts} total=${Skipped} last=${["Reason", "Detail"]} />`
+    }
+    ${
+      total <= DIFFS_MAX && Changes.every((one) => "From" in one)
+        ? html`<${Diffs} changes=${Changes} />`
+        : html`<${Listed} title="Affected objects" rows=${Changes} total=${total}
+        last=${["Action", "Action", actionBadge]} />`
+    }
+    ${
+      total > 0 &&
+      !message &&
+      html`
       <${Action} label=${isPartial ? `Undo, and skip ${counted(Skipped, "object")}` : "Undo"} done=${close}
+        verb="Undo" object="the write at index ${Index}"
         run=${() => call("PUT", `rostra/undo/${Index}${isPartial ? "?partial" : ""}`)}
-        command=${cli("history undo", isPartial && "-partial", String(Index))} />`}`;
+        command=${cli("history undo", isPartial && "-partial", String(Index))} />`
+    }`;
 }
 
 export function Undo({ index }) {

@@ -3,12 +3,12 @@
 import { go, here, to, withQuery } from "../address.js";
 import { call, cli, part, usePolled } from "../api.js";
 import { Diff, asText } from "../diff.js";
-import {
-  Action, Drawer, Facts, Heading, Loaded, Problem, badge, counted, html, link, text, time, toned,
-} from "../parts.js";
+import { Facts, Heading, Loaded, Problem, badge, counted, html, link, text, time, toned } from "../parts.js";
 import { Table } from "../table.js";
 import { UndoDrawer, undoLink } from "./timeline.js";
 import { Counts, Diffs, actionBadge } from "./undo.js";
+import { Action } from "../action.js";
+import { Drawer } from "../drawer.js";
 
 const close = () => go(here({ version: "", restore: "" }));
 
@@ -54,21 +54,29 @@ function Change({ versions, index }) {
       Flags: hasNewFlags && `${previous.Flags} → ${version.Flags}`,
     }} />
     ${lacksPrevious && html`<p class="note">The previous version is not kept.</p>`}
-    ${version.Purged
-      ? html`<p class="note">This version was purged.</p>`
-      : html`<${Diff} before=${asText(previous?.Value)} after=${asText(version.Value)} />`}`;
+    ${
+      version.Purged
+        ? html`<p class="note">This version was purged.</p>`
+        : html`<${Diff} before=${asText(previous?.Value)} after=${asText(version.Value)} />`
+    }`;
 }
 
-const AFFECTED = [["Key", "Name"], ["Action", "Action", actionBadge], ["Locked", (one) => (one.Locked ? "yes" : "")]];
+const AFFECTED = [
+  ["Key", "Name"],
+  ["Action", "Action", actionBadge],
+  ["Locked", (one) => (one.Locked ? "yes" : "")],
+];
 
 function Affected({ changes, isTree }) {
   const { delete: deleted = [], change = [], create = [] } = Object.groupBy(changes, (one) => one.Action);
   const rows = [...deleted, ...change, ...create];
   return html`
     <${Counts} Delete=${deleted.length} Change=${change.length} Create=${create.length} />
-    ${isTree
-      ? html`<${Table} title="Affected keys" rows=${rows} columns=${AFFECTED} size=${10} />`
-      : html`<${Diffs} changes=${rows} />`}`;
+    ${
+      isTree
+        ? html`<${Table} title="Affected keys" rows=${rows} columns=${AFFECTED} size=${10} />`
+        : html`<${Diffs} changes=${rows} />`
+    }`;
 }
 
 /** The rollback has the index of its preview, so it does what is shown or nothing. */
@@ -80,6 +88,7 @@ function Rollback({ object, index }) {
     <${Affected} changes=${Changes} isTree=${object.isTree} />
     <p class="faint">A rollback adds a new version, so you can undo it.</p>
     <${Action} label=${object.isTree ? `Roll back ${counted(Changes.length, "key")}` : "Roll back"} done=${close}
+      verb="Roll back" object=${object.title ?? "the policy"}
       disabled=${Boolean(message)} run=${() => call("PUT", withQuery(path, { cas: CAS }))}
       command=${cli(`${object.noun} rollback`, `-to=${index}`, `-cas=${CAS}`, ...object.words)} />`;
   const nothing = html`<p class="empty">Nothing differs from that version.</p>`;
@@ -93,16 +102,24 @@ export function Versions({ object, query }) {
   const columns = [
     ["Index", "Index", String],
     ["Time", "Time", time],
-    ["Change", "Action", (action, one) => html`
-      ${badge(action)} ${one.Current && toned("good", "current")} ${one.Purged && toned("warn", "purged")}`],
+    [
+      "Change",
+      "Action",
+      (action, one) => html`
+      ${badge(action)} ${one.Current && toned("good", "current")} ${one.Purged && toned("warn", "purged")}`,
+    ],
     ...(object.isTree ? [["Name"], ["Keys"]] : []),
     ["By", actorOf],
   ];
   const rollback = (index, label) => html`<a class="button" href=${here({ restore: index })}>${label}</a>`;
   const actions = (one) => html`
-    <div class="row">${object.isTree ? rollback(one.Index - 1, "Roll back to before…") : html`
+    <div class="row">${
+      object.isTree
+        ? rollback(one.Index - 1, "Roll back to before…")
+        : html`
       <a class="button" href=${here({ version: one.Index })}>Diff</a>
-      ${!one.Current && !one.Purged && rollback(one.Index, "Roll back to this…")}`}
+      ${!one.Current && !one.Purged && rollback(one.Index, "Roll back to this…")}`
+    }
       ${one.Action !== "existing" && undoLink(one)}
     </div>`;
   const isDisabled = found.error?.status === 410;
@@ -115,12 +132,19 @@ export function Versions({ object, query }) {
       ${Since && html`<p class="pages">The history reaches back to index ${Since.Index} (${time(Since.Time)}).</p>`}
     <//>
     <${UndoDrawer} />
-    ${query.version && versions && html`
+    ${
+      query.version &&
+      versions &&
+      html`
       <${Drawer} title="Version ${query.version}" close=${close}>
         <${Change} versions=${versions} index=${query.version} />
-      <//>`}
-    ${query.restore && html`
+      <//>`
+    }
+    ${
+      query.restore &&
+      html`
       <${Drawer} key=${query.restore} title="Roll back to index ${query.restore}" close=${close}>
         <${Rollback} object=${object} index=${query.restore} />
-      <//>`}`;
+      <//>`
+    }`;
 }
