@@ -43,6 +43,7 @@ class Visit:
         self.context.add_init_script(f"if (location.host) sessionStorage.token ??= {json.dumps(token)}")
         self.page = page = self.context.new_page()
         self.faults: list[str] = []
+        self.accessor = ""  # of the token, for tests that revoke it
         page.on("pageerror", lambda error: self.faults.append(f"{page.url}: {error.stack}"))
         page.on("console", self._said)
         page.on("dialog", lambda dialog: dialog.accept())
@@ -77,6 +78,14 @@ class Visit:
     def press(self, name: str) -> None:
         """By the keyboard: an answer that comes may move the button from under a pointer."""
         self.page.get_by_role("button", name=name, exact=True, disabled=False).last.press("Enter")
+
+    def confirm(self) -> str:
+        """Agree to the open confirmation, and return its text."""
+        button = self.page.locator(".confirm .primary:enabled")
+        button.wait_for()
+        question = str(self.page.inner_text(".confirm"))
+        button.press("Enter")
+        return question
 
     def command(self, action: str) -> str:
         """Return the command that `Copy as CLI` gives."""

@@ -1,5 +1,6 @@
 """Mistakes and failures that every change in the web UI must handle in the same way."""
 
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -8,7 +9,7 @@ from tests.support.browser import Visit
 #: What the UI must say about each.
 FAILURES = {
     "deleted token": "Your token has expired or was deleted",
-    "refusal": "Permission denied",
+    "refusal": re.compile("Permission denied|that this token may read"),
     "lost agent": "Cannot reach the agent. The change may have been made",
 }
 _READS = ("/lint", "/explain", "/simulate", "/authorize")

@@ -32,7 +32,7 @@ export function Action(props) {
       // Neither sign is enough: a filter changes the URL, and a live query may remove the button of what was deleted.
       if (!hasNavigated() || group.current) done?.(result);
     } catch (error) {
-      reportFailure(noticeKey, `Could not ${verb.toLowerCase()} ${cut(object, 200)}. ${error.message}`, error);
+      reportFailure(noticeKey, `Could not ${verb.toLowerCase()} ${cut(object, 200)}: ${error.message}`, error);
     }
     setBusy(false);
     refresh();

@@ -10,6 +10,7 @@ const BLOCKING_MAX = 3;
 const RETRY_MS = 2000;
 /** These routes go to the agent's own datacenter, whichever one is shown. */
 const LOCAL_ROUTES = /^(catalog\/datacenters|acl\/(oidc\/.*|logout|token\/self))$/;
+const READING_POSTS = /^(config\/lint|connect\/(intentions\/(lint|explain)|flows\/simulate)|internal\/|acl\/oidc\/)/;
 const TOKEN_IS_GONE = "Your token has expired or was deleted.";
 export const part = encodeURIComponent;
 
@@ -32,7 +33,8 @@ function refusal(text, status) {
 }
 
 async function send(method, path, { body, signal, secret = token() } = {}) {
-  const doubt = ["PUT", "DELETE"].includes(method) ? " The change may have been made: check before you repeat it." : "";
+  const doubt =
+    method !== "GET" && !READING_POSTS.test(path) ? " The change may have been made: check before you repeat it." : "";
   const unreachable = () => Promise.reject(new Error(`Cannot reach the agent.${doubt}`));
   const response = await fetch(withQuery(`/v1/${path}`, { dc: !LOCAL_ROUTES.test(path) && site }), {
     method,

@@ -948,7 +948,8 @@ def test_the_key_editor_highlights_and_checks_json(tab: Visit) -> None:
     tab.sees('"host"', within=".editor .name")
     tab.field("Value").fill('{"host": }')
     tab.sees("Invalid JSON")
-    assert tab.page.get_by_role("button", name="as CLI").all_inner_texts() == ["Copy as CLI", 'Copy "Delete" as CLI']
+    copies = tab.page.locator("form").get_by_role("button", name="as CLI")
+    assert copies.all_inner_texts() == ["Copy as CLI", 'Copy "Delete" as CLI']
 
 
 @pytest.mark.long

@@ -161,7 +161,7 @@ def test_new_subset_gets_a_weight_and_a_sorted_row_stays_while_it_is_edited(tab,
 
     assert [one["Weight"] for one in agent.get("/v1/config/service-splitter/cart").json()["Splits"]] == [5, 90, 5]
     with tab.page.expect_download() as download:
-        tab.press("JSON")
+        tab.page.get_by_role("region", name="Subsets").get_by_role("button", name="JSON").click()
     assert {"Rate (per second)", "p99 (ms)"} <= json.loads(Path(download.value.path()).read_text())[0].keys()
 
 
