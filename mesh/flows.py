@@ -570,6 +570,7 @@ def _shown(row: _Sum, seconds: float, now_ms: int) -> dict[str, object]:
         "Denied": row.denied,
         "Success": 1 - row.failed / allowed if allowed else None,
         "Tries": tries,
+        "FailedTries": allowed_tries - (allowed - row.failed),
         "ActualRate": tries / seconds,
         "ActualSuccess": (allowed - row.failed) / allowed_tries if allowed_tries else None,
         **{f"P{p}Ms": latency_ms(tally, p / 100) for p in (50, 95, 99)},

@@ -71,8 +71,8 @@ class Query:
         """Return an entry's line if the entry matches."""
         if not self.since_ms <= entry.at_ms <= self.until_ms or self.kind not in entry.kind:
             return None
-        names = (entry.actor, read_actor(entry.actor).subject, description)
-        if self.outcome not in ("", outcome) or not any(self.actor in name for name in names):
+        authors = (entry.actor, read_actor(entry.actor).subject, description)
+        if self.outcome not in ("", outcome) or not any(self.actor in author for author in authors):
             return None
         line = shown(index, entry, outcome, description)
         if self.name in " ".join(line["On"]) or self._changes_key(entry.kind, entry.args):

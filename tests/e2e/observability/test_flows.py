@@ -119,7 +119,7 @@ def test_a_tap_follows_the_calls_that_come_after_its_start(mesh: Mesh, module_pr
 def test_retries_show_as_actual_against_effective(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh.app, "status", itertools.cycle((500, 200)).__next__)
     assert counted(mesh.of["web"][0], 4, "/again") == {"a": 4}
-    mesh.row("by=route", Route="/again", Requests=4, Success=1, Tries=8, ActualSuccess=0.5)
+    mesh.row("by=route", Route="/again", Requests=4, Success=1, Tries=8, FailedTries=4, ActualSuccess=0.5)
     (line,) = (line for line in mesh.says("mesh routes api -since=1h", "/again").splitlines() if "/again" in line)
     assert line.split()[3:6:2] == ["100.00%", "50.00%"]
 

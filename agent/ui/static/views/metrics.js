@@ -104,8 +104,7 @@ function Instances({ name, since }) {
     }));
   const counted = flows.rows?.filter((flow) => flow.CountedBy !== "source") ?? [];
   const rows = [...Map.groupBy([...registered, ...counted], (one) => `${one.Node}:${one.Port}`).values()]
-    .map((parts) => Object.assign({ Tries: 0, Denied: 0 }, ...parts))
-    .map((row) => ({ ...row, FailedTries: Math.round((row.Tries - row.Denied) * triesErrorShare(row)) }))
+    .map((parts) => Object.assign({ Tries: 0, FailedTries: 0 }, ...parts))
     .sort((a, b) => b.FailedTries - a.FailedTries);
   return html`
     <${Table} title="Traffic by instance" of=${[flows, proxies]} rows=${rows} columns=${INSTANCES} size=${10}
