@@ -24,11 +24,12 @@ import msgpack
 from rostra.runtime.clocks.timestamps import show_time
 from rostra.runtime.observability import log_queue
 from rostra.runtime.storage import damaged_files
-from rostra.server.audit.outcomes import RecordedOutcomes
+from rostra.server.audit.outcomes import Outcome, RecordedOutcomes
 from rostra.server.audit.trail import CHAIN, DAMAGED, LENGTH, UNFINISHED, digest, next_link, read_chain, segments_in
 from rostra.server.raft.persistence.journal_format import COMMIT, ENTRY, RESET, TRUNC_FROM, DamagedJournal, logged
 from rostra.server.state.engine.actor import read_actor, without_subject
 from rostra.server.state.engine.entry import Entry, UnknownEntry, decode_entry
+from rostra.server.state.engine.outcomes import MORE, NAME_CHARS_MAX
 
 BATCH = b"\x00"
 #: The command fields that name the changed object. None of them holds a value.
@@ -39,8 +40,9 @@ _NAMING = (
 #: The `key` of this command is no name, but the secret with which tokens are hashed.
 _BEGIN_ACLS = "acl.begin"
 _TEXT_CHARS_MAX = 200
-#: A line names this many operations of a transaction, and the one that a search has found.
+#: A line names this many operations of a transaction or changed objects, and those that a search has found.
 _PARTS_SHOWN = 8
+_UNKNOWN = Outcome()
 Line = dict[str, Any]
 
 
@@ -67,14 +69,19 @@ class Query:
     descriptions: Mapping[str, str] = field(default_factory=dict)
     unwritten: Sequence[tuple[int, str]] = ()
 
-    def select(self, index: int, entry: Entry, outcome: str = "unknown", description: str = "") -> Line | None:
+    def select(self, index: int, entry: Entry, outcome: Outcome = _UNKNOWN, description: str = "") -> Line | None:
         """Return an entry's line if the entry matches."""
         if not self.since_ms <= entry.at_ms <= self.until_ms or self.kind not in entry.kind:
             return None
         authors = (entry.actor, read_actor(entry.actor).subject, description)
-        if self.outcome not in ("", outcome) or not any(self.actor in author for author in authors):
+        if self.outcome not in ("", outcome.word) or not any(self.actor in author for author in authors):
             return None
         line = shown(index, entry, outcome, description)
+        if outcome.changed and self.name:
+            if names := [name for name in outcome.changed if self.name[:NAME_CHARS_MAX] in name]:
+                return {**line, "Changed": list(dict.fromkeys([*line["Changed"], *names[:_PARTS_SHOWN]]))}
+            if MORE not in outcome.changed[-1:]:  # so a prefix in its fields covers no other key
+                return line if self.name in " ".join(line["On"]) else None
         if self.name in " ".join(line["On"]) or self._changes_key(entry.kind, entry.args):
             return line
         for number, (kind, args) in enumerate(_parts(entry.args)):
@@ -121,7 +128,10 @@ def _committed(waiting: dict[int, bytes], committed: int) -> Iterator[tuple[int,
                     yield index, position, decode_entry(data)
 
 
-def shown(index: int, entry: Entry, outcome: str, description: str) -> Line:
+def shown(index: int, entry: Entry, outcome: Outcome, description: str) -> Line:
+    changed = list(dict.fromkeys(outcome.changed or ()))
+    if len(changed) > _PARTS_SHOWN:
+        changed[_PARTS_SHOWN:] = [MORE]
     subject = read_actor(entry.actor).subject
     return {
         "Index": index,
@@ -132,8 +142,9 @@ def shown(index: int, entry: Entry, outcome: str, description: str) -> Line:
         "Source": entry.source,
         "Request": f"{entry.client_id}/{entry.sequence}" if entry.client_id else "",
         "Kind": entry.kind,
-        "Outcome": outcome,
+        "Outcome": outcome.word,
         "On": [] if entry.kind == _BEGIN_ACLS else list(_names(entry.args)),
+        **({"Changed": changed} if changed else {}),
     }
 
 

@@ -19,7 +19,7 @@ from rostra.server.raft.persistence.disk import delete
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.method import Arguments, handle_stream, method_table
 from rostra.server.state.engine.lookups import Lookups
-from rostra.server.state.engine.outcomes import DESCRIPTION_CHARS_MAX
+from rostra.server.state.engine.outcomes import NAME_CHARS_MAX
 from rostra.wire.caller import Caller
 from rostra.wire.errors import Conflict, Internal, Timeout
 from rostra.wire.methods import Done
@@ -107,7 +107,7 @@ class Audit:
         tokens = await self._node.read(lambda tables: list(tables.tokens.rows.values()))
 
         def encoded() -> bytes:
-            query["descriptions"] = {token.accessor: token.description[:DESCRIPTION_CHARS_MAX] for token in tokens}
+            query["descriptions"] = {token.accessor: token.description[:NAME_CHARS_MAX] for token in tokens}
             return "".join(json.JSONEncoder().iterencode(query)).encode()  # `dumps` would hold the GIL throughout
 
         return await asyncio.to_thread(encoded)

@@ -33,7 +33,7 @@ from rostra.server.state.engine.effects import (
 from rostra.server.state.engine.entry import UnknownEntry, read_entry
 from rostra.server.state.engine.evaluation import Evaluation
 from rostra.server.state.engine.lookups import Lookups
-from rostra.server.state.engine.outcomes import APPLIED, REFUSED, WITHOUT_EFFECT, Outcomes
+from rostra.server.state.engine.outcomes import APPLIED, INDIRECT_KINDS, REFUSED, WITHOUT_EFFECT, Outcomes
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.signals import Listing
 from rostra.server.state.engine.transaction import Key, Tx, View
@@ -137,6 +137,7 @@ class Store:
         self._results: list[Result] = []
         self._outcomes = Outcomes()
         self._outcome = WITHOUT_EFFECT  # of the current command, unless it is refused
+        self._kind = ""  # of the current command
         self._resume: pacing.Resume | None = None
         #: Set from a command's first pause until its end. Such a command is *large*.
         self.isolation: Isolation | None = None
@@ -276,6 +277,7 @@ class Store:
         tx = self._tx
         goes_on = tx.left is not None
         tx.begin(index, cluster_id, at_ms, actor)
+        self._kind = kind
         result: Result
         try:
             result = ("ok", (command if command is not None else decode(args)).apply(tx))
@@ -398,6 +400,8 @@ class Store:
         if is_listed:
             self._observe("timeline", self.timeline.note_changes)
             self._outcomes.note_deleted_tokens(changes)
+        if self._kind in INDIRECT_KINDS:
+            self._outcomes.note_names(changes)
         if len(done) > _FOLD_ITEMS:
             self._fold()
         changes.clear()

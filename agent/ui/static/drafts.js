@@ -6,7 +6,7 @@ import { dismiss, isShowingSecret } from "./notices.js";
 import { html, link } from "./parts.js";
 import { Shared, useShared } from "./shared.js";
 
-/** By key: {title, address, changes, base, version}. The last two are the stored object when the editing began. */
+/** By key: {title, address, changes}, and the stored object when the editing began: {base, version, existed}. */
 const drafts = new Shared(JSON.parse(sessionStorage.getItem("drafts")));
 const beingEdited = new Shared();
 let [isStored, isStayingInTab] = [true, false];
@@ -39,18 +39,19 @@ export function discardAllDrafts() {
   for (const key of [...drafts.keys()]) drafts.change(key);
 }
 
-const isEqual = (one, other) => JSON.stringify(one) === JSON.stringify(other);
+const isEqual = (one, other) => JSON.stringify(one || null) === JSON.stringify(other || null);
 const differing = (changes, from) =>
   Object.fromEntries(Object.entries(changes).filter(([field, value]) => !isEqual(value, from[field])));
 const isEmpty = (object) => Object.keys(object).length === 0;
 
 /**
- * The draft of one object. `id` identifies it, and `title` names it in a sentence. `stored` has the values of the form's
- * fields, and `version` is the object's ModifyIndex, or 0 if it does not exist.
+ * The draft of one object. `id` identifies it, and `title` names it in a sentence. `stored` has the values of the
+ * form's fields, and `version` is the object's ModifyIndex, or 0 if it does not exist. A part of an entry has the
+ * entry's version, and says with `exists` whether it is there.
  *
  * Only the changed fields are kept, so that "Keep my changes" does not undo someone else's change of another field.
  */
-export function useDraft({ id, title, stored, version }) {
+export function useDraft({ id, title, stored, version, exists = version > 0 }) {
   const key = `${site} ${id}`;
   let draft = useShared(drafts).get(key);
   useLayoutEffect(() => {
@@ -59,15 +60,23 @@ export function useDraft({ id, title, stored, version }) {
   }, [key]);
   // The user went on typing during a save, and the new version is the result of that save.
   if (draft?.sent && draft.version !== version && isEmpty(differing(draft.sent, stored))) {
-    drafts.set(key, (draft = { ...draft, sent: undefined, base: stored, version }));
+    drafts.set(key, (draft = { ...draft, sent: undefined, base: stored, version, existed: exists }));
   }
   const isOvertaken = Boolean(draft) && draft.version !== version;
-  const value = { ...(isOvertaken && !version ? draft.base : stored), ...draft?.changes };
+  const isDeleted = isOvertaken && draft.existed && !exists;
+  const value = { ...(isDeleted ? draft.base : stored), ...draft?.changes };
   function replace(next) {
     dismiss(key);
     drafts.change(key, next && !isEmpty(next.changes) ? next : undefined);
   }
-  const begun = { title, address: location.pathname + location.search, changes: {}, base: stored, version };
+  const begun = {
+    title,
+    address: location.pathname + location.search,
+    changes: {},
+    base: stored,
+    version,
+    existed: exists,
+  };
   return {
     key,
     title,
@@ -76,7 +85,7 @@ export function useDraft({ id, title, stored, version }) {
     version: draft?.version ?? version,
     isChanged: Boolean(draft),
     isOvertaken,
-    isDeleted: isOvertaken && !version,
+    isDeleted,
     set(fields) {
       const current = drafts.get(key) ?? begun;
       const changes = { ...current.changes, ...fields };

@@ -43,7 +43,9 @@ export function Notices({ isInDrawer }) {
     tone === "good" ? "successes" : "others",
   );
   return html`
-    <div class="said" role="status">${successes.slice(-4).map(([, { message }]) => html`<p>${cut(message, 400)}</p>`)}</div>
+    <div class="said" role="status">
+      ${successes.slice(-4).map(([, { message }]) => html`<p>${cut(message, 400)}</p>`)}
+    </div>
     ${
       others.length > 0 &&
       html`

@@ -103,7 +103,9 @@ export const Problem = ({ error }) =>
   error &&
   html`
   <p class="note ${error.isNotice ? "" : error.status === 403 ? "warn" : "bad"}"
-    role=${error.isNotice ? "status" : "alert"}>${cut(error.message, 2000)} ${error.needsLogin && html`<${LoginLink} />`}</p>`;
+    role=${error.isNotice ? "status" : "alert"}>
+    ${cut(error.message, 2000)} ${error.needsLogin && html`<${LoginLink} />`}
+  </p>`;
 
 /** Loads a module when it is first shown, and renders its export `part` with the other props. */
 export function Lazy({ load, part, ...props }) {
@@ -180,7 +182,8 @@ export function CopyText({ text, disabled, isShown, isValid = () => true, label 
   }, [copied]);
   const isCopied = Boolean(copied) && copied.text === text;
   return html`
-    <button type="button" class="quiet" disabled=${disabled} onClick=${() => isValid() && setCopied({ text })}>${label}</button>
+    <button type="button" class="quiet" disabled=${disabled}
+      onClick=${() => isValid() && setCopied({ text })}>${label}</button>
     ${isCopied && hasWorked && html`<small role="status">Copied.</small>`}
     ${(isShown || isCopied) && html`<pre class="command" ref=${shown}>${text}</pre>`}`;
 }

@@ -46,7 +46,8 @@ def _show(call: Call) -> None:
 def _row(entry: dict[str, str]) -> list[str]:
     name = entry.get("Subject") or entry.get("TokenDescription")
     author = f"{entry['Actor']} ({name})" if name else entry["Actor"]
-    return [entry["At"], author, entry["Source"], entry["Kind"], " ".join(entry["On"]), entry.get("Outcome", "unknown")]
+    targets = " ".join(dict.fromkeys([*entry["On"], *entry.get("Changed", ())]))
+    return [entry["At"], author, entry["Source"], entry["Kind"], targets, entry.get("Outcome", "unknown")]
 
 
 @unwinding_on_stop()

@@ -305,7 +305,7 @@ def test_allowing_a_denied_request_opens_its_route_and_no_more(tab: Visit, shop:
     eventually("it is denied", lambda: ask(at, "/index/17/words", "PUT").status == 403)
     tab.open("topology?service=search")
     tab.page.locator('.edge:is(.bad, .warn)[aria-label^="web to search"] text').first.click()
-    tab.sees("PUT /index/*/words", "Decisiondenied")
+    tab.sees("decision for PUT /index/*/words", "Decisiondenied")
     tab.press("Allow…")
     tab.press("Save intention")
     eventually("it is allowed", lambda: ask(at, "/index/18/words", "PUT").status == 200)
@@ -315,7 +315,10 @@ def test_allowing_a_denied_request_opens_its_route_and_no_more(tab: Visit, shop:
 def test_allowing_a_row_of_the_flows_opens_that_route_and_no_other(tab: Visit, shop: Shop) -> None:
     at = shop.ways["api", "orders"]
     exact = "/v1/connect/intentions/exact?source=api&destination=orders"
-    shop.api.done(exact, {"Permissions": [{"Action": "allow", "HTTP": {"PathExact": "/", "Methods": ["GET"]}}]})
+    outsiders = {"Action": "deny", "HTTP": {"PathPrefix": "/", "Header": [{"Name": "x-ext", "Present": True}]}}
+    home = {"Action": "allow", "HTTP": {"PathExact": "/", "Methods": ["GET"]}}
+    reads = {"Action": "deny", "HTTP": {"Methods": ["GET"]}}
+    shop.api.done(exact, {"Permissions": [outsiders, home, reads]})
     for path, method in (("/reports", "GET"), ("/admin", "DELETE")):
         eventually("it is denied", lambda: ask(at, path, method).status == 403)  # noqa: B023
     tab.open("flows?by=routes&source=api&destination=orders&denied=true", "/reports", "/admin")
@@ -327,6 +330,8 @@ def test_allowing_a_row_of_the_flows_opens_that_route_and_no_other(tab: Visit, s
 
     eventually("it is allowed", lambda: ask(at, "/reports").status == 200)
     assert ask(at, "/admin", "DELETE").status == 403
+    added = {"Action": "allow", "HTTP": {"PathExact": "/reports", "Methods": ["GET"]}}
+    assert shop.api.get(exact).json()["Permissions"] == [outsiders, home, added, reads]
     tab.open("topology?source=api&destination=orders")
     tab.sees("Current decision for DELETE /admin", "Allow…", within="dialog")
     shop.api.done(exact, {"Action": "allow"})

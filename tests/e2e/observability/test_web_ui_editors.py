@@ -221,3 +221,64 @@ def test_opened_key_is_in_view_in_a_narrow_window_and_keeps_the_filter(tab, agen
     assert tab.field("Value").bounding_box()["y"] < 760
     assert tab.page.evaluate("document.activeElement.className") == "opened"
     assert tab.field("Filter Keys").input_value() == "k"
+
+
+def test_keeping_a_draft_neither_opens_a_deleted_deny_nor_restores_a_revoked_policy(tab, agent, api):  # noqa: F811
+    exact = "/v1/connect/intentions/exact?destination=safe&source="
+    for source, action in (("thief", "deny"), ("owner", "allow")):
+        agent.done(f"{exact}{source}", {"Action": action})
+    tab.open("intentions?source=Thief&destination=safe")
+    tab.field("Description").fill("never")
+    agent.request("DELETE", f"{exact}thief")
+    tab.sees("This was deleted after")
+    tab.page.reload()
+    tab.press("Keep my changes")
+    save(tab, "Save intention")
+    assert agent.get(f"{exact}Thief").json()["Action"] == "deny"
+
+    token = api.put("token", Policies=[{"Name": "global-management"}])
+    tab.open(f"acl?id={token['AccessorID']}")
+    tab.page.get_by_role("group", name="Policies").get_by_label("two").check()
+    api.put(f"token/{token['AccessorID']}", Policies=[{"Name": "one"}])
+    tab.press("Keep my changes")
+    save(tab, "Save token")
+    assert [one["Name"] for one in api("GET", f"acl/token/{token['AccessorID']}")[1]["Policies"]] == ["one", "two"]
+
+
+@pytest.mark.long
+def test_token_that_is_created_again_keeps_its_expiry(tab, api):  # noqa: F811
+    token = api.put("token", ExpirationTTL="1h")
+    tab.open(f"acl?id={token['AccessorID']}")
+    tab.field("Description").fill("again")
+    api("DELETE", f"acl/token/{token['AccessorID']}")
+    tab.press("Keep my changes")
+    tab.field("Expires after").fill("0h")
+    tab.sees("Enter at least 1m")
+    tab.field("Expires after").fill("")
+
+    save(tab, "Save token")
+
+    [made] = [one for one in api("GET", "acl/tokens")[1] if one["Description"] == "again"]
+    assert made["ExpirationTime"] == token["ExpirationTime"]
+
+
+@pytest.mark.long
+def test_indirect_harm_is_named_before_it_is_done(tab, agent, api):  # noqa: F811
+    policy = api.policy('key_prefix "secret/" { policy = "deny" }')
+    api.put("token", Description="contractor", Policies=[{"ID": policy["ID"]}])
+    tab.open(f"history?undo={policy['CreateIndex']}")
+    tab.press("Undo")
+    tab.sees("contractor", "also its denies", within=".confirm")
+    tab.press("Cancel")
+
+    permissions = [{"Action": "allow", "HTTP": {"PathExact": "/"}}]
+    agent.done("/v1/connect/intentions/exact?source=a&destination=l7", {"Permissions": permissions})
+    tab.open("config?entry=proxy-defaults/global")
+    tab.press("Delete")
+    tab.sees("The protocol of l7 becomes tcp", within=".confirm")
+    tab.press("Cancel")
+
+    agent.done("/v1/config", {"Kind": "service-resolver", "Name": "idle", "Subsets": {"v1": {}}})
+    tab.open("services?name=idle&tab=routing")
+    tab.field("Weight of idle v1").fill("100")
+    tab.sees("it selects none", within="form")

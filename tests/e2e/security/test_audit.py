@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.browser import ApiWithToken
 from tests.support.hosts.init import PORTS, Founded, Host
-from tests.support.processes import Processes, eventually
+from tests.support.processes import Api, Processes, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
@@ -99,6 +100,30 @@ def test_search_names_the_real_writer_of_a_key_after_its_token_is_deleted(founde
         ("Bob's job", "acl.set-policy", "refused"),
     ]
     assert "outcome must be one of applied, refused" in rostra("audit", "search", "-outcome=ok").err
+
+
+def test_search_finds_the_objects_that_an_undo_a_session_or_a_deletion_by_id_has_changed(founded):
+    api = ApiWithToken(Api(founded.server.address, PORTS.http), founded.management)
+
+    def kinds(name):
+        lines = api.get(f"/v1/operator/audit?outcome=applied&name={name}").text.splitlines()[:-1]
+        return [json.loads(line)["Kind"] for line in lines]
+
+    api.done("/v1/rostra/history/prefix/u/")
+    api.done("/v1/txn", [{"KV": {"Verb": "set", "Key": f"u/{name}"}} for name in ("skipped", "undone")])
+    index = api.get("/v1/kv/u/undone").json()[0]["ModifyIndex"]
+    api.done("/v1/kv/u/skipped", b"later")
+    api.done(f"/v1/rostra/undo/{index}?partial")
+    session = api.put("/v1/session/create", {"Behavior": "delete"}).json()["ID"]
+    api.done(f"/v1/kv/ephemeral?acquire={session}")
+    api.done(f"/v1/session/destroy/{session}")
+    policy = api.put("/v1/acl/policy", {"Name": "short-lived"}).json()
+    api.request("DELETE", f"/v1/acl/policy/{policy['ID']}")
+
+    assert kinds("key=u/undone") == ["txn.apply", "history.undo"]
+    assert kinds("key=u/skipped") == ["txn.apply", "kv.set"]
+    assert kinds("key=ephemeral")[-1] == "session.destroy"
+    assert kinds("short-lived") == ["acl.set-policy", "acl.delete-policy"]
 
 
 def test_an_entry_names_the_address_of_a_client_that_is_not_on_loopback(founded: Founded) -> None:

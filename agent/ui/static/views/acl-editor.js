@@ -1,6 +1,5 @@
 // The editor of a token, a policy or a role.
 
-import { withQuery } from "../address.js";
 import { Action } from "../action.js";
 import { call, cli, part, piped, usePolled } from "../api.js";
 import { useDraft } from "../drafts.js";
@@ -9,18 +8,16 @@ import { Form } from "../form.js";
 import { showSecret } from "../notices.js";
 import { Facts, Field, Problem, Switch, code, html, lines, time, versionsLink } from "../parts.js";
 import { me } from "../session.js";
+import { titleOf, usersOf } from "./acl-users.js";
 
+const ANONYMOUS_TOKEN = "00000000-0000-0000-0000-000000000002";
 const EFFECTS = {
   token: "Every program that uses it is refused at once. Its secret cannot be restored.",
-  policy: "The tokens and roles that have it lose its permissions at once.",
+  policy: "The tokens and roles that have it lose its rules at once, also its denies.",
   role: "The tokens that have it lose its permissions at once.",
 };
 
 export const idOf = (row) => row.AccessorID ?? row.ID;
-const titleOf = (kind, { Name, Description, AccessorID }) =>
-  kind === "token"
-    ? `the token ${Description ? `"${Description}" (${AccessorID})` : AccessorID}`
-    : `the ${kind} ${Name}`;
 const namesIn = (list) => [...new Set(list.split(/[\s,]+/).filter(Boolean))];
 const casFlags = (index) => ["-cas", `-modify-index=${index}`];
 
@@ -28,11 +25,22 @@ const nameProblem = (name = "") => !/^[\w-]*$/.test(name) && 'A name may have on
 
 function lifetimeProblem(lifetime = "") {
   const isDuration = /^(\d+(\.\d+)?[smh])*$/.test(lifetime);
+  if (isDuration && lifetime && !/[1-9]/.test(lifetime))
+    return "Enter at least 1m, or nothing for a token that never expires.";
   return !isDuration && "Enter hours, minutes or seconds, such as 8h or 1h30m. A day is 24h.";
 }
 
-function Links({ title, chosen, set }) {
-  const { data: all, error } = usePolled(`acl/${title.toLowerCase()}`, Infinity);
+/** Each link is a field of its own, so that a draft keeps only the boxes that the user has toggled. */
+const linkField = (title, id) => `${title}:${id}`;
+const linksIn = (value, title) =>
+  Object.keys(value)
+    .filter((field) => value[field] && field.startsWith(`${title}:`))
+    .map((field) => ({ ID: field.slice(title.length + 1) }));
+
+function Links({ title, draft }) {
+  const { data, error } = usePolled(`acl/${title.toLowerCase()}`, Infinity);
+  const deleted = linksIn(draft.value, title).filter(({ ID }) => !data?.some((one) => one.ID === ID));
+  const all = data && [...data, ...deleted.map(({ ID }) => ({ ID, Name: `${ID} (deleted)` }))];
   return html`
     <${Problem} error=${error} />
     ${
@@ -40,8 +48,8 @@ function Links({ title, chosen, set }) {
       html`
       <fieldset><legend>${title}</legend>${all.map(
         ({ ID, Name }) => html`
-        <${Switch} label=${Name} on=${chosen.includes(ID)}
-          set=${(on) => set(on ? [...chosen, ID] : chosen.filter((one) => one !== ID))} />`,
+        <${Switch} label=${Name} on=${draft.value[linkField(title, ID)]}
+          set=${(on) => draft.set({ [linkField(title, ID)]: on })} />`,
       )}
       </fieldset>`
     }`;
@@ -58,6 +66,9 @@ function commandOf(kind, row, version) {
     row.Name && `-name=${row.Name}`,
     `-description=${row.Description ?? ""}`,
     row.ExpirationTTL && `-expires-ttl=${row.ExpirationTTL}`,
+    !version &&
+      row.ExpirationTime &&
+      `-expires-ttl=${Math.floor((Date.parse(row.ExpirationTime) - Date.now()) / 60_000)}m`,
     !version && row.Local && "-local",
     ...flags("valid-datacenter", row.Datacenters, String),
     ...flags("policy-id", row.Policies, idOf),
@@ -76,51 +87,26 @@ const omitted = (object, ...fields) =>
 /** The form's fields. A draft is stored in the browser, so they never have the secret. */
 const fieldsOf = (row) => ({
   Description: "",
-  ...omitted(row, "SecretID"),
-  Policies: row.Policies?.map(idOf) ?? [],
-  Roles: row.Roles?.map(idOf) ?? [],
+  ...omitted(row, "SecretID", "Policies", "Roles"),
+  ...Object.fromEntries(
+    ["Policies", "Roles"].flatMap((title) => (row[title] ?? []).map(({ ID }) => [linkField(title, ID), true])),
+  ),
   services: row.ServiceIdentities?.map((one) => one.ServiceName).join(", ") ?? "",
 });
 
 /** The body of the request. An object that was deleted meanwhile is created anew, with another ID. */
-function rowOf(kind, { services, Policies, Roles, ...fields }, version) {
-  const row = version
-    ? fields
-    : omitted(
-        fields,
-        "ID",
-        "AccessorID",
-        "Hash",
-        "CreateTime",
-        "CreateIndex",
-        "ModifyIndex",
-        "ExpirationTime",
-        "AuthMethod",
-      );
+function rowOf(kind, value, version) {
+  const ofForm = Object.keys(value).filter((field) => field === "services" || field.includes(":"));
+  const ofStored = version ? [] : "ID AccessorID Hash CreateTime CreateIndex ModifyIndex AuthMethod".split(" ");
+  const row = omitted(value, ...ofForm, ...ofStored);
   row.ExpirationTTL ||= undefined;
+  if (row.ExpirationTTL) delete row.ExpirationTime;
   if (kind === "policy") return row;
   // A name keeps its datacenters, which are not shown. It may have several identities.
   const byName = Map.groupBy(row.ServiceIdentities ?? [], (one) => one.ServiceName);
-  row.ServiceIdentities = namesIn(services).flatMap((ServiceName) => byName.get(ServiceName) ?? { ServiceName });
-  row.Policies = Policies.map((ID) => ({ ID }));
-  return kind === "token" ? { ...row, Roles: Roles.map((ID) => ({ ID })) } : row;
-}
-
-async function dependentsOf(kind, row) {
-  if (kind === "token") return [row.AccessorID === me.self?.AccessorID && "You are logged in with this token."];
-  const [tokens, roles, rules] = await Promise.all([
-    call("GET", withQuery("acl/tokens", { [kind]: row.ID })),
-    kind === "policy" ? call("GET", withQuery("acl/roles", { policy: row.ID })) : [],
-    call("GET", "acl/binding-rules"),
-  ]);
-  const users = [
-    ...roles.map((role) => titleOf("role", role)),
-    ...rules
-      .filter((rule) => rule.BindType === kind && rule.BindName === row.Name)
-      .map((rule) => `a binding rule of ${rule.AuthMethod}`),
-    ...tokens.map((token) => titleOf("token", token)),
-  ];
-  return users.map((user) => `It is used by ${user}.`);
+  row.ServiceIdentities = namesIn(value.services).flatMap((ServiceName) => byName.get(ServiceName) ?? { ServiceName });
+  row.Policies = linksIn(value, "Policies");
+  return kind === "token" ? { ...row, Roles: linksIn(value, "Roles") } : row;
 }
 
 function Unedited({ row }) {
@@ -148,27 +134,41 @@ export function AclEditor({ kind, id, stored, mayWrite, close }) {
   const { value, version } = draft;
   const row = rowOf(kind, value, version);
   const bound = (name) => ({ value: value[name], set: (typed) => draft.set({ [name]: typed }) });
-  const linked = (title) => html`<${Links} title=${title} chosen=${value[title]} set=${bound(title).set} />`;
+  const linked = (title) => html`<${Links} title=${title} draft=${draft} />`;
   const path = (index) => `acl/${kind}/${part(id)}?cas=${index}`;
   async function run() {
     const made = await call("PUT", version ? path(version) : `acl/${kind}`, row);
     if (kind === "token" && !version)
       showSecret(`Copy the secret of ${titleOf(kind, made)} now. The web UI does not show it again.`, made.SecretID);
   }
+  const isOwn = kind === "token" && id === me.self?.AccessorID;
+  const findDependents = async () =>
+    kind === "token" ? [isOwn && "You are logged in with this token."] : usersOf(kind, stored);
   const deletion =
     mayWrite &&
     stored &&
+    id !== ANONYMOUS_TOKEN &&
     html`
-    <${Action} label="Delete" object=${titleOf(kind, stored)} effect=${EFFECTS[kind]} findDependents=${() => dependentsOf(kind, stored)}
+    <${Action} label="Delete" object=${titleOf(kind, stored)} effect=${EFFECTS[kind]} 
+      findDependents=${findDependents}
       run=${() => call("DELETE", path(stored.ModifyIndex)).then(draft.discard)} done=${close}
       command=${cli(`acl ${kind} delete`, `-id=${id}`, ...casFlags(stored.ModifyIndex))} />`;
+  const identities = stored && fieldsOf(stored).services;
   const current =
-    stored?.Rules !== undefined && html`<${Field} label="Current rules" rows="6" readonly value=${stored.Rules} />`;
-  const save = { label: `Save ${kind}`, run, command: commandOf(kind, row, version), done: close };
+    stored &&
+    (kind === "policy"
+      ? html`<${Field} label="Current rules" rows="6" readonly value=${stored.Rules} />`
+      : html`<${Field} label="Current service identities" readonly value=${identities} />`);
+  const effect = isOwn && "You are logged in with this token, so you lose any permission that you remove from it.";
+  const save = { label: `Save ${kind}`, run, effect, command: commandOf(kind, row, version), done: close };
   return html`
     ${stored && html`<${Unedited} row=${stored} />`}
     <${Form} draft=${draft} save=${mayWrite && save} current=${current} actions=${deletion}>
-      ${kind !== "token" && html`<${Field} label="Name" required problem=${nameProblem(value.Name)} ...${bound("Name")} />`}
+      ${
+        kind !== "token" &&
+        html`
+        <${Field} label="Name" required problem=${nameProblem(value.Name)} ...${bound("Name")} />`
+      }
       <${Field} label="Description" ...${bound("Description")} />
       ${
         kind === "policy"
@@ -183,7 +183,9 @@ export function AclEditor({ kind, id, stored, mayWrite, close }) {
         kind === "token" &&
         !version &&
         html`
-        <${Field} label="Expires after" placeholder="for example 8h" problem=${lifetimeProblem(value.ExpirationTTL)}
+        <${Field} label="Expires after"
+          placeholder=${value.ExpirationTime ? `at ${value.ExpirationTime}` : "for example 8h"}
+          problem=${lifetimeProblem(value.ExpirationTTL)}
           ...${bound("ExpirationTTL")} />`
       }
     <//>

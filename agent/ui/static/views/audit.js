@@ -46,6 +46,8 @@ function zoned(text = "") {
   return (date && date.toJSON()) || text;
 }
 
+const targetsOf = ({ On, Changed = [] }) => [...On, ...Changed.filter((name) => !On.includes(name))];
+
 function Entries({ query: { actor, kind, on, outcome, since, until, limit = "200" } }) {
   const [form, setForm] = useState({ actor, kind, on, outcome, limit });
   const bound = (name) => ({ value: form[name], set: (value) => setForm({ ...form, [name]: value }) });
@@ -61,9 +63,9 @@ function Entries({ query: { actor, kind, on, outcome, since, until, limit = "200
   });
   const columns = [
     ["Time", "At", time],
-    ["Operation", "Kind"],
-    ["Target", "On", lines],
     ["Outcome", (line) => line.Outcome ?? "unknown", (word) => toned(TONES[word] ?? "plain", word)],
+    ["Operation", "Kind"],
+    ["Target", targetsOf, lines],
     ["By", (line) => line.Subject ?? line.TokenDescription],
     ["Actor"],
     ["Raft index", "Index"],
@@ -89,7 +91,9 @@ function Entries({ query: { actor, kind, on, outcome, since, until, limit = "200
       ${
         trail.data?.length === Number(limit) &&
         html`
-        <p class="pages">Only the last ${number(limit)} matching entries are shown. Raise the limit, or narrow the search.</p>`
+        <p class="pages">
+          Only the last ${number(limit)} matching entries are shown. Raise the limit, or narrow the search.
+        </p>`
       }
     <//>`;
 }

@@ -27,7 +27,7 @@ const textsOf = ({ Step, MakesRoots }) => ({
     object: "the root of the mesh CA",
     effect: MakesRoots
       ? "A new root is distributed to all proxies. Once all trust it, it signs, and every proxy renews its certificate."
-      : "The provider's current root is distributed to all proxies, and then signs. If it is unchanged, only the intermediate is renewed.",
+      : "The provider's root is distributed, and then signs. If it is unchanged, only the intermediate is renewed.",
   },
   pause: { label: "Pause", object: "the rotation", effect: "The new root does not start signing until you resume." },
   resume: {
@@ -72,7 +72,8 @@ function shown(status, mayWrite) {
       ? "skipped"
       : html`
     <${Action} label="Skip" key=${Node} object="the node ${Node}"
-      effect="The rotation continues without it. Its connections fail until it has the new root." ...${rotation("resume", Node)} />`;
+      effect="The rotation continues without it. Its connections fail until it has the new root."
+      ...${rotation("resume", Node)} />`;
   return html`
     ${status.Alarms.map((alarm) => html`<p class="note warn">${alarm}</p>`)}
     <div class="tiles">

@@ -59,12 +59,32 @@ const COLUMNS = [
 /** What a deletion does, by kind. The servers refuse it if another entry depends on this one. */
 function effectOf({ Kind, Name, Sources }) {
   if (Kind === "service-intentions") {
-    return `This deletes ${counted(Sources.length, "intention")}. Wildcard intentions or the default then decide who may call ${Name}.`;
+    const count = counted(Sources.length, "intention");
+    return `This deletes ${count}. Wildcard intentions or the default then decide who may call ${Name}.`;
   }
   if (Kind.endsWith("-gateway")) return "The gateway stops serving all traffic.";
   if (Kind.endsWith("-route")) return "Its gateways stop serving this route.";
   if (Kind.endsWith("-certificate")) return "Listeners can no longer present this certificate.";
   return "Its settings stop applying at once, and the defaults apply.";
+}
+
+const isHttp = (entry) => ["http", "http2", "grpc"].includes(entry?.Protocol ?? entry?.Config?.protocol);
+
+/** L7 permissions deny every call to a service whose protocol is tcp, which is the default. */
+async function servicesCutOff({ Kind, Name }) {
+  if (!["proxy-defaults", "service-defaults"].includes(Kind)) return [];
+  const kinds = ["service-intentions", "service-defaults", "proxy-defaults"];
+  const [intentions, services, [global]] = await Promise.all(kinds.map((kind) => call("GET", `config/${kind}`)));
+  function losesHttp(service) {
+    const own = services.find((one) => one.Name.toLowerCase() === service.toLowerCase() && one.Protocol);
+    return Kind === "proxy-defaults" ? isHttp(global) && !own : own?.Name === Name && isHttp(own) && !isHttp(global);
+  }
+  return intentions
+    .filter((entry) => (entry.JWT || entry.Sources.some((source) => source.Permissions)) && losesHttp(entry.Name))
+    .map(
+      (entry) =>
+        `The protocol of ${entry.Name} becomes tcp, so its intentions about HTTP requests deny all their calls.`,
+    );
 }
 
 function problemOf({ value, error }, title) {
@@ -98,12 +118,15 @@ function Editor({ title, stored, template }) {
   const actions =
     deletion &&
     html`
-    <${Action} label="Delete" object="the entry ${title}" effect=${effectOf(stored)} command=${deletion.command}
+    <${Action} label="Delete" object="the entry ${title}" effect=${effectOf(stored)}
+      findDependents=${() => servicesCutOff(stored)} command=${deletion.command}
       run=${() => deletion.run().then(draft.discard)} done=${close} />`;
   const current = stored && html`<${Field} label="Current entry" rows="8" readonly value=${shown} />`;
+  const owner = stored?.Meta?.["rostra-owner"];
   const refusal = lint.error && !lint.error.needsLogin && lint.error;
   return html`
     <${Form} draft=${draft} save=${!hasKey && save} current=${current} actions=${actions}>
+      ${owner && html`<p class="note warn">This entry belongs to "${owner}", whose next run may undo a change.</p>`}
       <${CodeField} label="Entry (JSON)" rows="16" value=${draft.value.json} set=${(json) => draft.set({ json })}
         problem=${draft.isChanged && problem} missing=${problem} />
       ${hasKey && html`<small>The private key is not shown. Replace this entry with rostra config write.</small>`}

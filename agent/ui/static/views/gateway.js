@@ -114,7 +114,9 @@ export function Gateway({ name }) {
       ${
         mayHideRoutes &&
         html`
-        <p class="note warn" role="status"><b>Results are filtered by ACLs.</b> You need mesh:read to see the routes.</p>`
+        <p class="note warn" role="status">
+          <b>Results are filtered by ACLs.</b> You need mesh:read to see the routes.
+        </p>`
       }
       <p class="faint">Configured by ${entryLink(`${Kind}/${name}`)}</p>
       ${
@@ -123,7 +125,8 @@ export function Gateway({ name }) {
         <${Table} title="Linked services" rows=${Services} columns=${LINKED} />`
           : html`
         <${Table} title="Listeners" rows=${Listeners} columns=${LISTENERS} />
-        <${Table} title="Routes" rows=${rules} columns=${ROUTES} empty=${mayHideRoutes ? "No routes are visible to you." : "No routes found."} />`
+        <${Table} title="Routes" rows=${rules} columns=${ROUTES}
+          empty=${mayHideRoutes ? "No routes are visible to you." : "No routes found."} />`
       }
       ${Listeners.some((one) => one.TLS) && html`<${Certificates} name=${name} />`}
       ${conditions.length > 0 && html`<${Conditions} rows=${conditions} />`}`;

@@ -2,7 +2,7 @@
 //
 // It writes the whole entry of the destination, with the index at which it was read.
 
-import { useState } from "../vendor/hooks.js";
+import { useRef, useState } from "../vendor/hooks.js";
 import { withQuery } from "../address.js";
 import { entryChange, part, useAsked, usePolled } from "../api.js";
 import { HostDenies } from "../host-denies.js";
@@ -11,7 +11,7 @@ import { isRemote } from "../sites.js";
 import { Table } from "../table.js";
 import { Gaps } from "../traffic.js";
 import { L7, nameOf, sourceOf } from "../decisions.js";
-import { Permissions, fromJson, hasPathProblem, newPermission } from "./permissions.js";
+import { Permissions, fromJson, isIncomplete, newPermission } from "./permissions.js";
 import { useDraft } from "../drafts.js";
 import { Form } from "../form.js";
 import { useServices } from "../catalog.js";
@@ -54,13 +54,16 @@ function permissionFor({ method = "GET", path = "/" }) {
   return { Action: "allow", HTTP: { ...place, Methods: [method] } };
 }
 
+const isNamed = (source, name) => nameOf(source).toLowerCase() === name.toLowerCase();
 const DENY_THE_REST = [{ Action: "deny", HTTP: { PathPrefix: "/" } }];
 
 function firstForm(base, old, allows, request) {
   // A chosen route, or an intention about requests, gets one permission. A plain allow would open all other routes.
   const own = (old ?? base.Sources.find((one) => nameOf(one) === "*"))?.Permissions;
   const given = own ?? (allows && request.isChosen ? DENY_THE_REST : undefined);
-  const permissions = given && allows ? [permissionFor(request), ...given] : given;
+  // It goes just before the deny that matched, so that all earlier denies still apply.
+  const at = own ? (own[request.deniedBy]?.Action === "deny" ? Number(request.deniedBy) : own.length) : 0;
+  const permissions = given && allows ? given.toSpliced(at, 0, permissionFor(request)) : given;
   return {
     action: permissions ? L7 : allows ? "allow" : (old?.Action ?? "allow"),
     permissions: permissions ?? [newPermission()],
@@ -70,10 +73,10 @@ function firstForm(base, old, allows, request) {
 
 /** The entry as the form would make it, or undefined while a field has a problem. */
 function drafted(base, source, form) {
-  const at = base.Sources.findIndex((one) => nameOf(one) === source);
+  const at = base.Sources.findIndex((one) => isNamed(one, source));
   const { Action, Permissions, ...kept } = base.Sources[at] ?? sourceOf(source);
   if (form.action === "remove") return { ...base, Sources: base.Sources.filter((_, i) => i !== at) };
-  const isInvalid = hasPathProblem(form.permissions) || (form.json !== undefined && fromJson(form.json).error);
+  const isInvalid = isIncomplete(form.permissions) || (form.json !== undefined && fromJson(form.json).error);
   if (form.action === L7 && isInvalid) return;
   const rule = form.action === L7 ? { Permissions: form.permissions } : { Action: form.action };
   const own = { ...kept, ...rule, Description: form.description };
@@ -91,11 +94,15 @@ function useUnknownNames(...names) {
 }
 
 function Draft({ source, destination, request = {}, allows, stored, done }) {
-  const old = stored.Sources.find((one) => nameOf(one) === source);
+  const old = stored.Sources.find((one) => isNamed(one, source));
+  // If someone else deletes a deny, the form must not fall back to the default for a new intention, which allows.
+  const lastSeen = useRef();
+  lastSeen.current = old ?? lastSeen.current;
   const draft = useDraft({
     id: ["intention", source, destination, ...(allows ? [request.method, request.path] : [])].join("\n"),
     title: `the intention ${source} → ${destination}`,
-    stored: firstForm(stored, old, allows, request),
+    stored: firstForm(stored, lastSeen.current, allows, request),
+    exists: Boolean(old),
     version: stored.ModifyIndex ?? 0,
   });
   const form = draft.value;
@@ -126,8 +133,16 @@ function Draft({ source, destination, request = {}, allows, stored, done }) {
     old && html`<${Field} label="Current intention" rows="6" readonly value=${JSON.stringify(old, null, 2)} />`;
   return html`
     <${Form} draft=${draft} save=${save} current=${current}>
+      ${
+        !old &&
+        lastSeen.current &&
+        !draft.isOvertaken &&
+        html`
+        <p class="note warn" role="status">This intention was deleted. Saving creates it again.</p>`
+      }
       <div class="fields">
         <${Field} label="Action" ...${bound("action")}
+          problem=${isByRequest && !form.permissions.length && "Add a permission, or choose another action."}
           options=${["allow", "deny", L7, ...(old || isDeletion ? [["remove", "delete intention"]] : [])]} />
         <${Field} label="Description" ...${bound("description")} />
       </div>

@@ -35,7 +35,8 @@ function Matrix({ intentions: { rows, own, holds }, query }) {
     <${Card} title="Matrix" tools=${tools}>
       <div class="scrolls"><table class="matrix" aria-label="Matrix">
         <thead><tr>
-          <th scope="col" class="faint">from ↓ to →</th>${across.map((to) => html`<th scope="col">${title(to)}</th>`)}
+          <th scope="col" class="faint">from ↓ to →</th>
+          ${across.map((to) => html`<th scope="col">${title(to)}</th>`)}
         </tr></thead>
         <tbody>${sources.slice(0, SIDE_MAX).map(
           (from) => html`
@@ -58,7 +59,8 @@ function Pair() {
   }
   return html`
     <form class="stack" onSubmit=${next}>
-      <${Field} label="Source" placeholder="a service, or *" required pattern=".*\\S.*" value=${source} set=${setSource} />
+      <${Field} label="Source" placeholder="a service, or *" required pattern=".*\\S.*"
+        value=${source} set=${setSource} />
       <${Field} label="Destination" placeholder="a service, or *" required pattern=".*\\S.*"
         value=${destination} set=${setDestination} />
       <div><button class="primary">Continue</button></div>

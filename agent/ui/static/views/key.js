@@ -1,6 +1,6 @@
 // The editor of one key.
 
-import { useRef } from "../vendor/hooks.js";
+import { useRef, useState } from "../vendor/hooks.js";
 import { go, here, to, withQuery } from "../address.js";
 import { Action } from "../action.js";
 import { call, cli, conflict, part, piped, usePolled } from "../api.js";
@@ -42,18 +42,25 @@ export async function changeKey(method, key, parameters, body) {
 
 const holderName = ({ Name, Session, Node }) => `the session ${Name ? `"${Name}" (${Session})` : Session} on ${Node}`;
 
+const sessionAddress = ({ Node, Session }) =>
+  to("nodes", { name: Node, tab: "lock-sessions", "lock-sessions": Session });
+
 function Lock({ name, session }) {
   const { data, error } = usePolled(`kv/${part(name)}?why`);
   const { Holder, LastHold, ClosedFor } = data ?? {};
   const holder =
     Holder?.Node &&
     html`
-    ${link(to("nodes", { name: Holder.Node, tab: "lock-sessions", "lock-sessions": Holder.Session }), Holder.Name || Holder.Session)}
+    ${link(sessionAddress(Holder), Holder.Name || Holder.Session)}
     ${" "}on ${nodeLink(Holder.Node)}`;
   const isHidden = session && (error?.status === 403 || (data && !Holder?.Node));
   return html`
     <${Problem} error=${!isHidden && error} />
-    ${isHidden && html`<p class="note warn" role="status">This key is locked. You need session:read on the holder's node to see by whom.</p>`}
+    ${
+      isHidden &&
+      html`
+      <p class="note warn" role="status">This key is locked. You need session:read to see by whom.</p>`
+    }
     <${Facts} of=${{
       "Locked by": holder,
       Since: Holder?.Since && time(Holder.Since),
@@ -69,7 +76,7 @@ function JsonCheck({ value }) {
   return html`<small class=${error ? "warn" : "good"} role="status">${error?.message ?? "Valid JSON"}</small>`;
 }
 
-function DeleteKey({ name, folder, stored: { ModifyIndex: cas } }) {
+function DeleteKey({ name, folder, draft, stored: { ModifyIndex: cas } }) {
   async function findDependents() {
     const { Holder } = (await call("GET", `kv/${part(name)}?why`)) ?? {};
     const [{ Session } = {}] = (await call("GET", `kv/${part(name)}`)) ?? [];
@@ -82,7 +89,7 @@ function DeleteKey({ name, folder, stored: { ModifyIndex: cas } }) {
     : "Programs that read or watch this key will find it missing.";
   return html`
     <${Action} label="Delete" object="the key ${name}" effect=${effect} findDependents=${findDependents}
-      run=${() => changeKey("DELETE", name, { cas })} done=${() => go(here({ folder, key: "" }))}
+      run=${() => changeKey("DELETE", name, { cas }).then(draft.discard)} done=${() => go(here({ folder, key: "" }))}
       command=${cli("kv delete", "-cas", `-modify-index=${cas}`, "--", name)} />`;
 }
 
@@ -107,13 +114,16 @@ export function KeyEditor({ name, folder, stored }) {
     : bytes.length > VALUE_BYTES_MAX && "A value may have at most 512 KiB.";
   const pastedEnds = useRef();
 
+  const [isConverted, setConverted] = useState(false);
+
   /** Pasted text sets the line ends, unless lines with others remain. */
   function paste(event) {
     const { value: before, selectionStart, selectionEnd } = event.target;
-    const pasted = event.clipboardData.getData("text/plain");
-    const [head, tail] = [before.slice(0, selectionStart), before.slice(selectionEnd)];
-    if (isBinary || !pasted.includes("\n") || (head + tail).includes("\n")) return;
-    pastedEnds.current = pasted.includes("\r\n") ? "CRLF" : "LF";
+    const ends = new Set(event.clipboardData.getData("text/plain").match(/\r\n?|\n/g));
+    if (isBinary || !ends.size) return;
+    const hasOtherLines = (before.slice(0, selectionStart) + before.slice(selectionEnd)).includes("\n");
+    pastedEnds.current = hasOtherLines ? lineEnds : ends.has("\r\n") ? "CRLF" : "LF";
+    setConverted(ends.size > 1 || !ends.has(pastedEnds.current === "CRLF" ? "\r\n" : "\n"));
   }
   function type(typed) {
     setContent({ value: typed, lineEnds: pastedEnds.current ?? lineEnds });
@@ -132,15 +142,17 @@ export function KeyEditor({ name, folder, stored }) {
   const current = stored && html`<${Field} label="Current value" rows="6" readonly value=${stored.content.value} />`;
   return html`
     <${Form} draft=${draft} save=${save} current=${current}
-      actions=${stored && html`<${DeleteKey} name=${name} folder=${folder} stored=${stored} />`}>
+      actions=${stored && html`<${DeleteKey} name=${name} folder=${folder} draft=${draft} stored=${stored} />`}>
       ${
         !name &&
         html`
         <${Field} label="Key" value=${key} set=${(key) => draft.set({ key })} required
-          problem=${nameProblem(key)} missing=${key === folder && "Enter the key's name."} />`
+          problem=${nameProblem(key)}
+          hint=${/(^|\/)\s|\s($|\/)/.test(key) && "A part of this name begins or ends with a space."}
+          missing=${key === folder && "Enter the key's name."} />`
       }
       ${name && !stored && !draft.isDeleted && html`<p class="note">This key does not exist. Saving creates it.</p>`}
-      ${stored?.LockIndex > 0 && html`<${Lock} name=${name} session=${stored.Session} />`}
+      ${name && (!stored || stored.LockIndex > 0) && html`<${Lock} name=${name} session=${stored?.Session} />`}
       ${
         isBinary &&
         html`
@@ -154,7 +166,9 @@ export function KeyEditor({ name, folder, stored }) {
         value.includes("\n") &&
         html`
         <div class="row">
-          <${Field} label="Line ends" options=${LINE_ENDS} value=${lineEnds} set=${(lineEnds) => setContent({ lineEnds })} />
+          <${Field} label="Line ends" options=${LINE_ENDS} value=${lineEnds}
+            hint=${isConverted && draft.isChanged && "The pasted text had other line ends, which are replaced."}
+            set=${(lineEnds) => setContent({ lineEnds })} />
         </div>`
       }
       ${!isBinary && (key.endsWith(".json") || /^\s*[[{]/.test(value)) && html`<${JsonCheck} value=${value} />`}

@@ -61,7 +61,8 @@ function DeleteFolder({ folder }) {
   }
   return html`
     <${Action} label="Delete folder" object="the folder ${folder}" findDependents=${findDependents} run=${run}
-      effect="This deletes all keys in the folder and in its subfolders." command=${cli("kv delete", "-recurse", "--", folder)}
+      effect="This deletes all keys in the folder and in its subfolders."
+      command=${cli("kv delete", "-recurse", "--", folder)}
       done=${() => go(to("kv", { folder: folder.replace(/[^/]*\/$/, "") }))} />`;
 }
 

@@ -41,10 +41,22 @@ function pathHint(match, path) {
     return `This prefix also matches ${path}-admin. End it with a slash to prevent that.`;
 }
 
-export const hasPathProblem = (permissions) =>
+const hasPathProblem = (permissions) =>
   permissions.some(
     ({ HTTP = {} }) => chosen(PATHS, HTTP) && pathProblem(chosen(PATHS, HTTP), HTTP[chosen(PATHS, HTTP)]),
   );
+
+const lacksValue = (header) => !header.Name || header[chosen(TESTS, header)] === "";
+
+export const isIncomplete = (permissions) =>
+  !permissions.length || hasPathProblem(permissions) || permissions.some(({ HTTP }) => HTTP?.Header?.some(lacksValue));
+
+/** The API takes the names of fields in any case, but the form would not show such a field. */
+function misspelledField({ HTTP }) {
+  const known = [...names(PATHS), "Methods", "Header"];
+  const flattened = (name) => name.toLowerCase().replaceAll("_", "");
+  return known.find((name) => Object.keys(HTTP).some((key) => key !== name && flattened(key) === flattened(name)));
+}
 
 /** Returns {value} or {error}. */
 export function fromJson(text) {
@@ -59,6 +71,10 @@ export function fromJson(text) {
   if (!isListOf(fits, value) || !value.every(hasTextPath)) {
     return { error: new Error("Permissions must be a list of objects, each with an Action and an HTTP object.") };
   }
+  const misspelled = value.map(misspelledField).find(Boolean);
+  if (misspelled) return { error: new Error(`Spell the field as ${misspelled}.`) };
+  if (value.some(({ HTTP }) => HTTP.Header?.some(lacksValue)))
+    return { error: new Error("Each header needs a name and a value.") };
   return hasPathProblem(value)
     ? { error: new Error("Each path must begin with a slash, and none may be empty.") }
     : { value };
@@ -80,7 +96,8 @@ function Header({ header, set, remove, label }) {
         ${
           test !== "Present" &&
           html`
-          <${Field} label="Header value" value=${header[test]} set=${(value) => set({ ...header, [test]: value })} />`
+          <${Field} label="Header value" required value=${header[test]}
+            set=${(value) => set({ ...header, [test]: value })} />`
         }
       </div>
       <div class="row">
@@ -137,7 +154,7 @@ function Permission({ permission, set, title, children }) {
     </div>`;
 }
 
-/** `text` is their JSON while they are edited in that form. While it is invalid, `permissions` is the last valid list. */
+/** `text` is their JSON while the user edits that. While it is invalid, `permissions` is the last valid list. */
 export function Permissions({ permissions, text, change }) {
   const set = (changed) => change({ permissions: changed });
   const setText = (json) => change({ json });

@@ -1,6 +1,6 @@
 // Rate, errors and latency of each subset of a service, beside the editable weights of its splitter.
 
-import { entryChange, usePolled } from "../api.js";
+import { entryChange, useAsked, usePolled } from "../api.js";
 import { Field, html, sum } from "../parts.js";
 import { Table } from "../table.js";
 import { errorShare, errors, latency, percent, rate, useFlows } from "../traffic.js";
@@ -32,6 +32,7 @@ function rowsOf(name, splits, resolvers) {
   return [...rows, ...others];
 }
 
+const NO_WEIGHT = "Enter a number from 0 to 100, with at most two decimals.";
 const isWeight = (typed) => /^\d+(\.\d\d?)?$/.test(typed) && Number(typed) <= 100;
 
 export function Subsets({ name, since }) {
@@ -70,7 +71,7 @@ function Weights({ name, stored, rows, of }) {
   const input = (_, row) => html`
     <${Field} label="Weight of ${named(row.Service, row.Subset)}" isLabelHidden class="weight" inputmode="decimal"
       placeholder="none" value=${draft.value[row.key]} set=${(weight) => weigh(row, weight)}
-      problem=${weighted.includes(row) && !isWeight(typed(row)) && "Enter a number from 0 to 100, with at most two decimals."} />`;
+      problem=${weighted.includes(row) && !isWeight(typed(row)) && NO_WEIGHT} />`;
   const requests = sum(rows.map((row) => row.flow).filter(Boolean), "Requests");
   const columns = [
     ["Subset", (row) => named(row.Service, row.Subset)],
@@ -83,11 +84,13 @@ function Weights({ name, stored, rows, of }) {
     ["p99", ({ flow }) => flow?.P99Ms, latency],
   ];
   const change = entryChange({ Kind: "service-splitter", Name: name, ...stored, Splits, ModifyIndex: draft.version });
+  const lint = useAsked(draft.isChanged && isWellFormed && total === 100 && "config/lint", change.body.Write[0]);
   // A filter may hide the field with a problem, so the form's own check is not enough.
   const save = { label: "Save weights", ...change, disabled: !draft.isChanged || !isWellFormed || total !== 100 };
   return html`
     <${Form} draft=${draft} save=${save}>
       <${Table} title="Subsets" of=${of} rows=${rows} columns=${columns} keyOf=${(row) => row.key} />
       ${draft.isChanged && sumProblem && html`<p class="note warn" role="status">${sumProblem}</p>`}
+      ${lint.data?.map((warning) => html`<p class="note warn" role="status">${warning}</p>`)}
     <//>`;
 }

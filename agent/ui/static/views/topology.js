@@ -4,7 +4,7 @@ import { useEffect, useMemo, useState } from "../vendor/hooks.js";
 import { amend, go, here, to, withQuery } from "../address.js";
 import { call, quoted, usePolled } from "../api.js";
 import { isPartial, useServices } from "../catalog.js";
-import { sourceOf, useIntentions } from "../decisions.js";
+import { L7, sourceOf, useIntentions } from "../decisions.js";
 import { Graph } from "../graph.js";
 import { HostDenies } from "../host-denies.js";
 import { shownSite, useAllSites } from "../other-sites.js";
@@ -161,7 +161,8 @@ export default function Topology({ query }) {
       destination &&
       html`
       <${Call} key=${[source, destination].join()} source=${source} destination=${destination} since=${since}
-        method=${query.method} route=${query.route} allows=${query.allows} isEditing=${Boolean(query.edit)}
+        method=${query.method} route=${query.route} allows=${query.allows} deniedBy=${query.by}
+        isEditing=${Boolean(query.edit)}
         flow=${flows.rows?.find((flow) => flow.Source === source && flow.Destination === destination)} />`
     }`;
 }
@@ -211,18 +212,30 @@ function useDeniedRoutes(source, destination, since, isWanted) {
 }
 
 /** The URL has the route that is shown or edited, so that neither later traffic nor a reload changes it. */
-function Call({ source, destination, since, method, route, allows, isEditing, flow }) {
+function Call({ source, destination, since, method, route, allows, deniedBy, isEditing, flow }) {
   const { Peer: site, Name: remote } = sourceOf(destination);
   const denied = useDeniedRoutes(source, destination, since, !site);
+  const { holds } = useIntentions();
   const shown = route ? { Method: method, Route: route } : (denied.data?.[0] ?? {});
   const request = requestOf(shown);
   const why = usePolled(!site && explanation(source, destination, request));
   const canAllow = why.data?.Allowed === false && !(route && !request.path);
+  const isOfRoute = Boolean(request.path) && (Boolean(route) || holds(source, destination) === L7);
+  const by = why.data?.Because.join("\n").match(/^Permissions\[(\d+)\] matches/m)?.[1];
   const edit = () =>
-    go(here({ method: shown.Method, route: shown.Route, edit: true, allows: canAllow && (route ? "route" : "call") }));
-  const stopEditing = () => amend({ edit: "", allows: "", ...(allows === "call" && { method: "", route: "" }) });
-  const close = () => go(here({ source: "", destination: "", method: "", route: "", edit: "", allows: "" }));
-  const others = denied.data?.filter((one) => one.Method !== shown.Method || one.Route !== shown.Route);
+    go(
+      here({
+        method: shown.Method,
+        route: shown.Route,
+        by,
+        edit: true,
+        allows: canAllow && (route ? "route" : "call"),
+      }),
+    );
+  const stopEditing = () =>
+    amend({ edit: "", allows: "", by: "", ...(allows === "call" && { method: "", route: "" }) });
+  const close = () => go(here({ source: "", destination: "", method: "", route: "", edit: "", allows: "", by: "" }));
+  const others = denied.data?.filter((one) => !isOfRoute || one.Method !== shown.Method || one.Route !== shown.Route);
   const decision = site
     ? html`
     <p class="note">
@@ -232,7 +245,7 @@ function Call({ source, destination, since, method, route, allows, isEditing, fl
     </p>`
     : html`
     <${HostDenies} source=${source} destination=${destination} />
-    <h3>Current decision${request.path && ` for ${request.method} ${request.path}`}</h3>
+    <h3>Current decision${isOfRoute ? ` for ${request.method} ${request.path}` : " for all calls"}</h3>
     <${Loaded} of=${[why, denied]}>${(told) => html`
       <${Explanation} of=${told} />
       <div class="row">
@@ -242,7 +255,8 @@ function Call({ source, destination, since, method, route, allows, isEditing, fl
       ${
         others.length > 0 &&
         html`
-        <${Table} title="Other denied routes" rows=${others} columns=${[["Method"], ["Route"]]} size=${5}
+        <${Table} title=${isOfRoute ? "Other denied routes" : "Denied routes"} rows=${others}
+          columns=${[["Method"], ["Route"]]} size=${5}
           actions=${(one) => link(here({ method: one.Method, route: one.Route }), "Why?")} />`
       }`}
     <//>`;
@@ -252,7 +266,7 @@ function Call({ source, destination, since, method, route, allows, isEditing, fl
         isEditing
           ? html`
         <${IntentionEditor} source=${source} destination=${destination} allows=${Boolean(allows)}
-          request=${{ ...request, isChosen: allows === "route" }} done=${stopEditing} />`
+          request=${{ ...request, deniedBy, isChosen: allows === "route" }} done=${stopEditing} />`
           : html`
         ${flow ? html`<${Facts} of=${flowMetrics(flow)} />` : html`<p class="empty">No traffic in this time range.</p>`}
         ${source === "(unknown)" ? html`<p class="note">This caller presented no mesh identity.</p>` : decision}

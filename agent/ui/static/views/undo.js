@@ -7,6 +7,7 @@ import { Loaded, Problem, counted, html, number, text, time, toned } from "../pa
 import { Table } from "../table.js";
 import { Action } from "../action.js";
 import { Drawer } from "../drawer.js";
+import { policyConfirmation } from "./acl-users.js";
 
 const DIFFS_MAX = 3;
 const close = () => go(here({ undo: "" }));
@@ -33,6 +34,13 @@ const Listed = ({ title, rows, total, last }) => html`
 function preview({ Index, Time, Counts: counts, Changes, Skipped, Conflicts, Error: message }) {
   const total = counts.Delete + counts.Change + counts.Create;
   const isPartial = Skipped > 0;
+  async function run() {
+    // A whole undo is refused by the servers if an object has changed. A partial one would skip it.
+    if (isPartial && (await call("GET", `rostra/undo/${Index}`))?.Skipped !== Skipped) {
+      throw new Error("An object has changed since the preview. Nothing was undone.");
+    }
+    await call("PUT", `rostra/undo/${Index}${isPartial ? "?partial" : ""}`);
+  }
   return html`
     <p>The write was made at ${time(Time)}. Later changes are kept, and you can undo the undo.</p>
     <${Problem} error=${message && { message }} />
@@ -54,7 +62,7 @@ function preview({ Index, Time, Counts: counts, Changes, Skipped, Conflicts, Err
       html`
       <${Action} label=${isPartial ? `Undo, and skip ${counted(Skipped, "object")}` : "Undo"} done=${close}
         verb="Undo" object="the write at index ${Index}"
-        run=${() => call("PUT", `rostra/undo/${Index}${isPartial ? "?partial" : ""}`)}
+        kind="primary" run=${run} ...${policyConfirmation(Changes)}
         command=${cli("history undo", isPartial && "-partial", String(Index))} />`
     }`;
 }

@@ -9,6 +9,7 @@ import { UndoDrawer, undoLink } from "./timeline.js";
 import { Counts, Diffs, actionBadge } from "./undo.js";
 import { Action } from "../action.js";
 import { Drawer } from "../drawer.js";
+import { policyConfirmation } from "./acl-users.js";
 
 const close = () => go(here({ version: "", restore: "" }));
 
@@ -88,7 +89,8 @@ function Rollback({ object, index }) {
     <${Affected} changes=${Changes} isTree=${object.isTree} />
     <p class="faint">A rollback adds a new version, so you can undo it.</p>
     <${Action} label=${object.isTree ? `Roll back ${counted(Changes.length, "key")}` : "Roll back"} done=${close}
-      verb="Roll back" object=${object.title ?? "the policy"}
+      verb="Roll back" object=${object.title ?? "the policy"} kind="primary"
+      ...${policyConfirmation(Changes.map((one) => ({ ...one, Kind: object.noun.replace("acl ", "") })))}
       disabled=${Boolean(message)} run=${() => call("PUT", withQuery(path, { cas: CAS }))}
       command=${cli(`${object.noun} rollback`, `-to=${index}`, `-cas=${CAS}`, ...object.words)} />`;
   const nothing = html`<p class="empty">Nothing differs from that version.</p>`;

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from rostra.server.state.discovery.catalog import Deregister, Nodes, NodeServices, Register, ServiceNames
 from rostra.server.state.discovery.health import Checks, ConnectInstances, NodeChecks, ServiceInstances
 from rostra.server.state.engine import snapshot
-from rostra.server.state.engine.outcomes import read_note
+from rostra.server.state.engine.outcomes import APPLIED, REFUSED, WITHOUT_EFFECT, read_note
 from rostra.server.state.engine.rows import KVRow
 from rostra.server.state.engine.watch_keys import watch_key_hash
 from rostra.server.state.key_value.kv import DeleteKey, DeleteTree, GetKey, KeyNames, ListKeys, SetKey
@@ -310,6 +310,6 @@ def test_a_command_is_noted_as_applied_exactly_if_it_changes_a_row(make_log, com
         is_refused = apply(store, entry).result[0] == "err"
         has_changed = before != [dict(table.rows) for table in store.tables.all]
         apply(store, entry)  # a retry
-        (first, retry), _ = read_note(store.take_outcomes())
-        assert first == ("refused" if is_refused else "applied" if has_changed else "without effect"), command
-        assert retry == ("refused" if is_refused else "without effect")
+        first, retry = read_note(store.take_outcomes()).codes
+        assert first == (REFUSED if is_refused else APPLIED if has_changed else WITHOUT_EFFECT), command
+        assert retry == (REFUSED if is_refused else WITHOUT_EFFECT)
