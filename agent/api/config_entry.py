@@ -317,7 +317,8 @@ async def lint(request: Request, agent: Agent) -> Response:
     entry, faults = await entry_in(request, _body(request))
     if faults:
         raise BadRequest(lines(faults[:ERRORS_MAX]))
-    return json_response(await _warnings(request, agent, [entry]))
+    await request.reads.fetch(ConfigEntries(entry["Kind"], entry["Name"]))  # an unreachable site must not look clean
+    return json_response((await _warnings_of_entry(request, agent, entry))[:ERRORS_MAX])
 
 
 async def warnings_header(request: Request, agent: Agent, entry: Json) -> dict[str, str]:

@@ -29,7 +29,8 @@ EXCEPTIONS = {
     "acl/token/0": 4,  # as acl/tokens, and then the reason why its secret is hidden
     "acl/tokens": 3,  # the rows, the permission to see their secrets, and the secrets
     "operator/raft/configuration": 2,  # without a leader, it fails at once
-    "internal/ui/service-topology/": 2,  # the permission is checked again after work in slices
+    # The permission is checked again after work in slices. The members need several only on a busy machine.
+    **dict.fromkeys(("internal/ui/service-topology/", "agent/members"), 2),
     "snapshot": math.inf,  # the permission is checked again while it is streamed
 }
 

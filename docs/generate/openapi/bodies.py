@@ -52,7 +52,12 @@ STATUSES_WITH_BODY = {
 #: These routes respond with JSON or with nothing. They declare no body, because a client would fail on an empty one.
 OPTIONAL_BODY = {"PUT /v1/snapshot"}
 #: The 404 of these routes has no body, as in Consul.
-EMPTY_404 = {"GET /v1/coordinate/node/{node}", "GET /v1/kv/{key}", "GET /v1/link/{name}"}
+EMPTY_404 = {
+    "GET /v1/coordinate/node/{node}",
+    "GET /v1/internal/ui/node/{node}",
+    "GET /v1/kv/{key}",
+    "GET /v1/link/{name}",
+}
 #: By the name of a response's schema. The agent's own services and checks have no indexes.
 _ALWAYS_PRESENT = {
     "CatalogService": "ID Node Address Datacenter TaggedAddresses NodeMeta ServiceKind ServiceID ServiceName"
