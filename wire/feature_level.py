@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 #:    The command `lock.take-all`, and the `semaphore` of a closed lock. Closed locks have a longer time.
 #:    A restore, an undo or a write of a semaphore gives a closed lock or slot to nobody.
 #:    The base of a read in a "fetch".
+#:    `expected_statuses` of a check that an agent stores.
 #:    The journal's NOTE records, which have the outcomes of writes.
 LEVEL = 12
 #: The level of release 0.1.0: the default of stored fields, and the level at which every cluster starts.

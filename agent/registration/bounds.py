@@ -17,7 +17,7 @@ from rostra.server.state.engine.rows import CheckRow, ServiceRow
 from rostra.wire.bounds import INSTANCE_BYTES_MAX, ITEMS_MAX, check_arguments
 from rostra.wire.codec import encode_value
 from rostra.wire.errors import BadRequest, TooLarge
-from rostra.wire.feature_level import newer_fields
+from rostra.wire.feature_level import Hold, newer_fields
 from rostra.wire.transport.frames import RPC_FRAME_BYTES_MAX, pack
 
 #: Maximum checks in one command.
@@ -31,6 +31,7 @@ SERVERS_SERVICE = "consul"
 #: Put before the reserved ID of a check in a file.
 RENAMED = "renamed:"
 _SERVICE_ITEMS_MAX = ITEMS_MAX - CHECKS_AT_ONCE * len(CheckRow._fields) - len(Register.__struct_fields__)
+_EXPECTED_STATUSES_LEVEL = 12
 
 
 def service_fields(row: ServiceRow) -> dict[str, object]:
@@ -83,6 +84,15 @@ def refuse_reserved(service_id: str, checks: Iterable[CheckSpec], *, is_server: 
                 f"check ID {spec.id!r} is taken: the agent uses it for maintenance or for the problems of a proxy; "
                 "give the check another ID"
             )
+
+
+def refuse_while_held(checks: Iterable[CheckSpec], hold: Hold | None) -> None:
+    """Raise BadRequest for a check to be stored that the release of the held level would judge differently."""
+    if hold is not None and hold.level < _EXPECTED_STATUSES_LEVEL and any(spec.expected_statuses for spec in checks):
+        raise BadRequest(
+            f"ExpectedStatuses needs feature level {_EXPECTED_STATUSES_LEVEL}, and this agent has {hold}:"
+            " remove the setting and restart it"
+        )
 
 
 def renamed(spec: CheckSpec, warn: Callable[[str], object]) -> CheckSpec:

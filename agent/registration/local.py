@@ -45,7 +45,13 @@ from rostra.agent.definitions.definition import (
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.definitions.proxy_limits import refuse_beyond_limits
 from rostra.agent.definitions.proxy_support import unapplied_in_registration
-from rostra.agent.registration.bounds import refuse_reserved, refuse_taken_ports, refuse_too_large, renamed
+from rostra.agent.registration.bounds import (
+    refuse_reserved,
+    refuse_taken_ports,
+    refuse_too_large,
+    refuse_while_held,
+    renamed,
+)
 from rostra.agent.registration.changes import ChangeFeed
 from rostra.agent.registration.check_runner import CheckRunner
 from rostra.agent.registration.drains import Drains
@@ -81,6 +87,7 @@ from rostra.server.state.engine.rows import (
     is_maintenance,
 )
 from rostra.wire.errors import BadRequest, Internal, NotFound
+from rostra.wire.feature_level import Hold
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.caching.cache import Results
@@ -127,6 +134,7 @@ class LocalAgent:
     sidecar_ports: tuple[int, int] = (21000, 21255)
     expose_ports: tuple[int, int] = (21500, 21755)
     socket_dirs: tuple[str, ...] = ()  # see rights.py
+    hold: Hold | None = None
     drain_timeout_s: float = 0.0
     inherits_address: bool = False  # a sidecar that the agent does not run defaults to its service's address
     check_update_interval_s: float = CHECK_UPDATE_INTERVAL_S
@@ -295,6 +303,7 @@ class LocalAgent:
             parts.append((self._complete_sidecar(wanted.sidecar, wanted.row, from_file), wanted.row.id))
         for part, _ in parts:
             refuse_reserved(part.row.id, part.checks, is_server=self.is_server, from_file=from_file)
+            refuse_while_held(part.checks, None if from_file else self.hold)
             refuse_beyond_limits(part.row, bind_address=self.bind_address)
         parts = [(replace(part, checks=tuple(map(_renamed, part.checks))), of) for part, of in parts]
         specs = [spec for part, _ in parts for spec in part.checks]
@@ -421,6 +430,7 @@ class LocalAgent:
         """
         spec = parse_check(definition, from_file=from_file)
         refuse_reserved("", (spec,), is_server=self.is_server, from_file=from_file)
+        refuse_while_held((spec,), None if from_file else self.hold)
         spec = _renamed(spec)
         async with self._change(f"check {spec.id}", f"service {spec.service_id}"):
             authorize_registration(can, self.node, self.inventory, (), (spec,))

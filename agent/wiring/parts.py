@@ -122,6 +122,7 @@ def _local_agent(node: OwnNode, link: ServerLink, results: Results) -> LocalAgen
         sidecar_ports=(config.sidecar_min_port, config.sidecar_max_port),
         expose_ports=(config.expose_min_port, config.expose_max_port),
         socket_dirs=config.proxy_socket_dirs,
+        hold=config.hold,
         drain_timeout_s=config.drain_timeout_s,
         inherits_address=config.consul_api == CURRENT,
         check_update_interval_s=config.check_update_interval_s,

@@ -135,12 +135,12 @@ ONLY_OURS = re.compile(
     "|connect/intentions/exact|operator/(audit|autopilot/state|cluster-ca|features|guard|join|node|raft/transfer-leader)).*"
     "|/v1/operator/(recovery-key|revoked|usage|utilization)|/v1/snapshot/preview"
     "|/v1/(peering|(ex|im)ported-services|rostra/|internal/(federation-state|ui/(exported-services|metrics-proxy)))"
-    "|/v1/(operator|agent)/migration|/v1/agent/(conditions|offline)"
+    "|/v1/(operator|agent)/migration|/v1/agent/(backup-result|conditions|offline)"
     "|/v1/internal/ui/(catalog-overview|gateway-intentions|service-topology)"
     "|/v1/internal/recovery-report"
     "|/v1/connect/host-denies"
     "|/v1/internal/(page/|refused-(registrations|traffic)|registration-problems)|/v1/connect/intentions/(explain|lint)"
-    "|POST /v1/operator/raft/peer|PUT /v1/agent/service/register/preview|/v1/config/(apply|schema)"
+    "|POST /v1/operator/raft/peer|PUT /v1/agent/service/register/preview|/v1/config/(apply|lint|schema)"
     "|/v1/(link|internal/(link-diagnosis|mesh-check)|operator/(overrides|primary))"
 )
 

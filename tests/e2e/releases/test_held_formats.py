@@ -26,6 +26,8 @@ GATED = {
     "http-route.Rules.ResponseFilters.Compress": 12,
     "tcp-route.Filters": 12,
 }
+#: The same for the fields of a check, wherever it is. Only configuration files, which no node writes, name files.
+GATED_IN_CHECKS = dict.fromkeys(("expected_statuses", "tls_ca_file", "tls_cert_file", "tls_key_file"), 12)
 #: The fields that a held node does write, because the releases skip unknown keys of these files.
 IGNORED = {"CheckSpec.enable_flap_damping"}
 #: The keys of a definition that are accepted only if they are empty, and are never stored.
@@ -56,7 +58,9 @@ print(json.dumps(found))
 def ungated(additions: set[str], version: str) -> set[str]:
     """Return the additions that a node held at this version could write. A gated field covers its own fields."""
     gated = tuple(f"{name}." for name, level in GATED.items() if level > LEVELS[version])
-    return {name for name in additions if not f"{name}.".startswith(gated)}
+    in_checks = "|".join(name for name, level in GATED_IN_CHECKS.items() if level > LEVELS[version])
+    others = {name for name in additions if not re.search(rf"(CheckSpec|\.checks?)\.({in_checks})$", name)}
+    return {name for name in others if not f"{name}.".startswith(gated)}
 
 
 def sources(package: Path) -> dict[str, str]:
