@@ -93,19 +93,21 @@ def needs_level_12(template: str, name: str) -> bool:
 
 def agent_token_command(node: str, datacenter: str) -> str:
     """Return the shell command that creates a token like the one that an agent gets when it joins."""
-    identity = f"{shell_words(node)}:{shell_words(datacenter)}"
-    return f"rostra acl token create -node-identity {identity} -templated-policy builtin/dns"
+    return (
+        f"rostra acl token create -node-identity {shell_words(node)}:{shell_words(datacenter)}"
+        " -templated-policy builtin/dns"
+    )
 
 
 def service_token_commands(service: str) -> str:
     """Return the shell commands that create a token with which this service can be registered."""
     if NAME.fullmatch(service):
-        return f"rostra acl token create -service-identity={service}"
+        return f"rostra acl token create -service-identity={shell_words(service)}"
     policy = "service-" + re.sub(r"[^A-Za-z0-9_-]", "-", service)[:100]
     names = (json.dumps(name, ensure_ascii=False) for name in (service, f"{service}-sidecar-proxy"))
     rules = [f'service {name} {{ policy = "write" }}' for name in names]
     rules += [f'{resource} "" {{ policy = "read" }}' for resource in _READS_ALL]
     return (
-        f"rostra acl policy create -name={policy} -rules={shell_words(' '.join(rules))}"
-        f" && rostra acl token create -policy-name={policy}"
+        f"rostra acl policy create -name={shell_words(policy)} -rules={shell_words(' '.join(rules))}"
+        f" && rostra acl token create -policy-name={shell_words(policy)}"
     )
