@@ -20,7 +20,7 @@ ATTEMPTS = 5
 EXCEPTIONS = {
     # The agent checks the permission, and only then calls an RPC method or reads without the caller's token.
     **dict.fromkeys(("agent/self", "agent/conditions", "agent/metrics/certificates", "internal/page/access"), 2),
-    **dict.fromkeys(("connect/flows", "connect/traffic/", "connect/connections", "connect/host-denies"), 2),
+    **dict.fromkeys(("connect/traffic/", "connect/connections", "connect/host-denies"), 2),
     "internal/refused-": 2,
     "internal/link-diagnosis": 3,
     # The second step needs the result of the first.
@@ -31,6 +31,7 @@ EXCEPTIONS = {
     "operator/raft/configuration": 2,  # without a leader, it fails at once
     # The permission is checked again after work in slices. The members need several only on a busy machine.
     **dict.fromkeys(("internal/ui/service-topology/", "agent/members"), 2),
+    "connect/flows": 3,  # the permission, the flows, and on a busy machine the permission again
     "snapshot": math.inf,  # the permission is checked again while it is streamed
 }
 
