@@ -1,4 +1,4 @@
-"""Which valid names of nodes and services cannot be looked up in DNS."""
+"""Finds the valid names of nodes and services that cannot be looked up in DNS."""
 
 _LABEL_BYTES_MAX = 63
 

@@ -1,4 +1,4 @@
-"""What became of the commands of one Raft entry. The journal stores this note for the audit log.
+"""Collects the outcomes of one Raft entry's commands, as a note that the journal stores for the audit log.
 
 A note is a msgpack array: one byte for each command, the descriptions of the tokens that the commands deleted, by
 AccessorID, and the names of the objects that a command changed, by its position. It is no part of the replicated state.

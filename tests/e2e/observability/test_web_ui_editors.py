@@ -1,4 +1,4 @@
-"""What single editors and views of the web UI must get right. test_web_ui_mistakes.py has what all have in common."""
+"""Tests single editors and views of the web UI. test_web_ui_mistakes.py tests what all have in common."""
 
 import base64
 import json
@@ -132,6 +132,18 @@ def test_likely_mistakes_get_a_warning_before_they_are_saved(tab, agent):
     assert agent.get("/v1/config/service-resolver/empty").status == 404
 
 
+@pytest.mark.long
+def test_builtin_name_and_a_value_above_the_default_limit_are_not_marked_as_invalid(tab):
+    tab.open("acl?tab=policies")
+    tab.page.get_by_role("link", name="builtin/global-read-only").click()
+    assert tab.field("Name").get_attribute("aria-invalid") is None
+
+    tab.open("kv?key=large")
+    tab.field("Value").fill(600_000 * "x")
+    tab.press("Save")
+    tab.sees("kv_max_value_size", within=".notices")  # the agent decides, because its limit can be raised
+
+
 def test_service_lists_every_intention_that_covers_it(tab, agent):
     for source, destination in (("ops", "*"), ("shop", "till"), ("other", "till-2")):
         agent.done(f"/v1/connect/intentions/exact?source={source}&destination={destination}", {"Action": "allow"})
@@ -176,9 +188,9 @@ def test_gateways_of_each_kind_show_their_routes_or_say_what_is_hidden(tab, agen
             "Name": "out",
             "Services": [{"Name": "bank", "SNI": "bank.test", "CAFile": "/ca"}],
         },
-        {"Kind": "api-gateway", "Name": "door", "Listeners": [listener | {"Name": "http"}]},
-        {"Kind": "http-route", "Name": "bound", "Parents": [{"Name": "door"}], "Rules": rules},
-        {"Kind": "http-route", "Name": "stray", "Parents": [{"Name": "dor"}], "Rules": rules},
+        {"Kind": "api-gateway", "Name": "edge", "Listeners": [listener | {"Name": "http"}]},
+        {"Kind": "http-route", "Name": "bound", "Parents": [{"Name": "edge"}], "Rules": rules},
+        {"Kind": "http-route", "Name": "stray", "Parents": [{"Name": "egde"}], "Rules": rules},
     ]
     agent.done("/v1/config/apply", {"Write": entries})
 
@@ -190,7 +202,7 @@ def test_gateways_of_each_kind_show_their_routes_or_say_what_is_hidden(tab, agen
         assert "http-route/bound" not in tab.page.inner_text('section[aria-label="Routes with problems"]')
     other = restricted(browser, api, 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }')
     with other.context:
-        other.open("services?name=door&tab=routing", "You need mesh:read to see the routes")
+        other.open("services?name=edge&tab=routing", "You need mesh:read to see the routes")
 
 
 @pytest.mark.long

@@ -148,7 +148,7 @@ class Editor:
 
 ENTRY = '{"kind": "service-defaults", "name": "NAME", "protocol": "grpc"}'
 EDITORS = {
-    "key": Editor("views/key.js", a_key, "Save", "Value", "abc", "YWJj", (600_000 * "x",)),
+    "key": Editor("views/key.js", a_key, "Save", "Value", "abc", "YWJj", (1_100_000 * "x",)),
     "new key": Editor("views/key.js", a_new("true"), "Save", "Key", "NAME/k", "/k", ("", "/a", "a//b", "a/../b"), True),
     "folder": Editor("views/kv.js", a_new("folder"), "Save folder", "Folder", "NAME/f", "/f/", ("", "NAME//"), True),
     "policy": Editor("views/acl-editor.js", a_policy, "Save policy", "Name", "NAME-mine", "-mine", ("", "a b")),

@@ -94,7 +94,7 @@ const fieldsOf = (row) => ({
   services: row.ServiceIdentities?.map((one) => one.ServiceName).join(", ") ?? "",
 });
 
-/** The body of the request. An object that was deleted meanwhile is created anew, with another ID. */
+/** The body of the request. An object that was deleted meanwhile is created again, with another ID. */
 function rowOf(kind, value, version) {
   const ofForm = Object.keys(value).filter((field) => field === "services" || field.includes(":"));
   const ofStored = version ? [] : "ID AccessorID Hash CreateTime CreateIndex ModifyIndex AuthMethod".split(" ");
@@ -167,7 +167,8 @@ export function AclEditor({ kind, id, stored, mayWrite, close }) {
       ${
         kind !== "token" &&
         html`
-        <${Field} label="Name" required problem=${nameProblem(value.Name)} ...${bound("Name")} />`
+        <${Field} label="Name" required ...${bound("Name")}
+          problem=${value.Name !== stored?.Name && nameProblem(value.Name)} />`
       }
       <${Field} label="Description" ...${bound("Description")} />
       ${

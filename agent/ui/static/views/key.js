@@ -9,7 +9,8 @@ import { CodeField, parsed } from "../editor.js";
 import { Form } from "../form.js";
 import { Facts, Field, Problem, Switch, html, link, nodeLink, text, time } from "../parts.js";
 
-const VALUE_BYTES_MAX = 512 * 1024;
+/** No agent accepts more. An agent's own `limits.kv_max_value_size` is lower by default, and it reports that. */
+const VALUE_BYTES_MAX = 1024 * 1024;
 const LINE_ENDS = [
   ["LF", "LF (Unix)"],
   ["CRLF", "CRLF (Windows)"],
@@ -111,7 +112,7 @@ export function KeyEditor({ name, folder, stored }) {
   const bytes = isMalformed ? new Uint8Array() : isBinary ? bytesOf(written) : new TextEncoder().encode(written);
   const problem = isMalformed
     ? "This is not valid base64."
-    : bytes.length > VALUE_BYTES_MAX && "A value may have at most 512 KiB.";
+    : bytes.length > VALUE_BYTES_MAX && "This value is larger than 1 MiB, which no agent accepts.";
   const pastedEnds = useRef();
 
   const [isConverted, setConverted] = useState(false);
