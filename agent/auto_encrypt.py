@@ -22,7 +22,7 @@ from rostra.runtime.observability import log as logging
 from rostra.runtime.storage.background_writer import BackgroundWriter
 from rostra.runtime.storage.damaged_files import read_expendable
 from rostra.runtime.storage.files import write_durably
-from rostra.runtime.tls.contexts import create_csr
+from rostra.runtime.tls.csr import create_csr
 from rostra.runtime.tls.validity import CLOCK_REMEDY, Renewal, Validity, validity_of
 from rostra.server.state.mesh.ca import Roots
 from rostra.wire.errors import BadRequest, NoLeader, RostraError

@@ -9,7 +9,8 @@ from rostra.agent.config import Config
 from rostra.agent.config.tls import Listener
 from rostra.runtime.observability import log as logging
 from rostra.runtime.parsing import inputs
-from rostra.runtime.tls.contexts import HttpsContext, Identity, min_tls_version, own_https_context
+from rostra.runtime.tls.contexts import Identity
+from rostra.runtime.tls.https import HttpsContext, min_tls_version, own_https_context
 from rostra.wire.errors import BadRequest
 
 log = logging.get("agent")

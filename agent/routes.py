@@ -51,6 +51,7 @@ from rostra.agent.api.connect import (
     leaf,
     source_sites,
 )
+from rostra.agent.api.entries import discovery_chain
 from rostra.agent.api.history import undo, versions
 from rostra.agent.api.operator import (
     audit,
@@ -77,6 +78,7 @@ _MODULES = (
     cluster_ca,
     cluster_migration,
     config_entry,
+    discovery_chain,
     connections,
     coordinate,
     dns,

@@ -68,7 +68,7 @@ def read_files(names: Sequence[str], stored: Callable[[Json], Json | None] = lam
 
     `stored` returns the entry that one would replace. It is asked only about entries that are refused if they are new.
     """
-    from rostra.agent.entries.validation import errors_of_new_write, read_entry
+    from rostra.agent.entries.validation import check_write
 
     if not names:
         raise UsageError("give the files that hold the entries, or their directory")
@@ -85,9 +85,7 @@ def read_files(names: Sequence[str], stored: Callable[[Json], Json | None] = lam
             found.faults.append((f"{e.file}:{e.line}:{e.column}", NO_YAML if is_yaml(name) else e.message))
             continue
         ignored: list[Path] = []
-        entry, faults = read_entry(document.value, ignored)
-        if not faults and errors_of_new_write(entry):
-            faults = errors_of_new_write(entry, stored(entry))
+        entry, faults = check_write(document.value, stored, ignored)
         one = Written(entry, document)
         for field in ignored[:ERRORS_MAX]:
             warn(f'{one.where(field)}: unknown field "{dotted(field)}" is empty and was ignored')

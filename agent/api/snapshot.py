@@ -13,13 +13,13 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing
 from typing import Any
 
-from rostra.agent.api.config_entry import as_header
 from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import acl_write
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Handler, Request, Response, Route, json_response
+from rostra.agent.http.warnings import as_header
 from rostra.server.state.engine.resource import parts
 from rostra.wire.archive import PIECE_BYTES, STATE_BYTES_MAX, Archive, ArchiveWriter, Origin
 from rostra.wire.conventions.site_changes import describe, describe_revoked, to_json

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from rostra.acl.intention import ANY, decide
-from rostra.agent.api.config_entry import reads_service
+from rostra.agent.api.entries.discovery_chain import reads_service
 from rostra.agent.api.ui import EXTERNAL_SOURCE, Summary, checks_by_owner
 from rostra.agent.cluster.caching.row_set import RowSet
 from rostra.agent.context import Agent

@@ -8,7 +8,8 @@ Checks over TLS are not exposed, and connect directly.
 from collections.abc import Callable, Container, Iterable, Iterator
 from dataclasses import replace
 
-from rostra.agent.checks import tcp, url
+from rostra.agent.checks import url
+from rostra.agent.checks.dial import port_number, split_address
 from rostra.agent.checks.spec import CheckSpec
 from rostra.wire.values.address import host_port
 
@@ -96,7 +97,7 @@ def _path_of(spec: CheckSpec) -> dict[str, object] | None:
         if spec.type == "http" and (parts := url.parse(spec.http)).scheme == "http":
             return {"path": parts.target.partition("?")[0], "local_path_port": parts.port, "protocol": "http"}
         if spec.type == "grpc" and not spec.grpc_use_tls:
-            port = tcp.port_number(tcp.split_address(spec.grpc.partition("/")[0])[1])
+            port = port_number(split_address(spec.grpc.partition("/")[0])[1])
             return {"path": _GRPC_HEALTH, "local_path_port": port, "protocol": "http2"} if port else None
     except ValueError:  # the check itself reports its invalid target
         pass

@@ -11,8 +11,8 @@ import base64
 import re
 import ssl
 
-from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, WARNING, Result
+from rostra.agent.checks.dial import Refused, describe_dial_error, dial
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.agent.checks.url import Url, joined, masked, parse
@@ -59,15 +59,15 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     except TimeoutError as error:
         reason = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
         if names.failed_lookup(error):
-            reason = tcp.describe(error, parts.host, parts.port)
+            reason = describe_dial_error(error, parts.host, parts.port)
         return Result(CRITICAL, _failed(method, url, reason))
     except ssl.SSLError as error:
         return Result(CRITICAL, _failed(method, url, f"tls: {describe(error)}"))
     except ConnectionResetError as error:
         return Result(CRITICAL, _failed(method, url, f"read: {error.strerror or error}".lower()))
     except OSError as error:
-        return Result(CRITICAL, _failed(method, url, tcp.describe(error, parts.host, parts.port)))
-    except (Malformed, tcp.Refused, ValueError) as error:
+        return Result(CRITICAL, _failed(method, url, describe_dial_error(error, parts.host, parts.port)))
+    except (Malformed, Refused, ValueError) as error:
         return Result(CRITICAL, _failed(method, url, str(error)))
     body = response.tail.decode(errors="replace")
     output = f"HTTP {asked} {masked(spec.http)}: {response.status_text} Output: {body}"
@@ -101,7 +101,7 @@ async def _exchange(
     try:
         await asyncio.get_running_loop().create_connection(
             lambda: exchange,
-            sock=await tcp.dial(parts.host, parts.port, targets),
+            sock=await dial(parts.host, parts.port, targets),
             ssl=context,
             server_hostname=(spec.tls_server_name or parts.host) if secure else None,
         )

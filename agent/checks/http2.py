@@ -12,8 +12,8 @@ from contextlib import aclosing
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
+from rostra.agent.checks.dial import Refused, describe_dial_error, dial, port_number, split_address
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.checks.tls import check_context
 from rostra.runtime.clients.client_tls import describe
@@ -106,12 +106,12 @@ async def _ask(
 
     host, port = "", 0
     try:
-        host, name = tcp.split_address(address)
-        port = tcp.port_number(name) or 0
+        host, name = split_address(address)
+        port = port_number(name) or 0
         async with asyncio.timeout(spec.timeout_s):
             context = await check_context(spec, "h2") if use_tls else None
             reader, writer = await asyncio.open_connection(
-                sock=await tcp.dial(host, port, targets),
+                sock=await dial(host, port, targets),
                 ssl=context,
                 server_hostname=(spec.tls_server_name or host) if use_tls else None,
                 limit=_PIECE_BYTES,
@@ -127,10 +127,10 @@ async def _ask(
     except ssl.SSLError as error:
         return Result(CRITICAL, f"tls: {describe(error)}")
     except (OSError, TimeoutError) as error:
-        return Result(CRITICAL, tcp.describe(error, host, port))
+        return Result(CRITICAL, describe_dial_error(error, host, port))
     except ProtocolError as error:
         return Result(CRITICAL, f"{address} does not speak HTTP/2: {error}"[:500])
-    except (_Failed, tcp.Refused, ValueError) as error:
+    except (_Failed, Refused, ValueError) as error:
         return Result(CRITICAL, str(error))
 
 

@@ -4,8 +4,8 @@ import asyncio
 import socket
 from contextlib import suppress
 
-from rostra.agent.checks import tcp
 from rostra.agent.checks.check import CRITICAL, PASSING, Result
+from rostra.agent.checks.dial import describe_dial_error, port_number, split_address
 from rostra.agent.checks.spec import CheckSpec
 from rostra.runtime.network import event_loop
 from rostra.runtime.network.targets import ANYWHERE, Targets
@@ -18,12 +18,12 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
     host = ""
     port = 0
     try:
-        host, name = tcp.split_address(spec.udp)
-        port = tcp.port_number(name) or 0
+        host, name = split_address(spec.udp)
+        port = port_number(name) or 0
         async with asyncio.timeout(spec.timeout_s):
             found = await event_loop.address_infos(host, port, type=socket.SOCK_DGRAM)
     except (OSError, ValueError) as error:
-        reason = tcp.describe(error, host, port) if isinstance(error, OSError) else str(error)
+        reason = describe_dial_error(error, host, port) if isinstance(error, OSError) else str(error)
     else:
         for family, _, _, _, place in found:
             if refusal := targets.refusal(str(place[0])):
@@ -32,7 +32,7 @@ async def run(spec: CheckSpec, targets: Targets = ANYWHERE) -> Result:
                 await _send(family, place, spec.timeout_s)
                 return Result(PASSING, f"UDP connect {spec.udp}: Success")
             except OSError as error:
-                reason = tcp.describe(error, host, port)  # a service may listen at another address of this name
+                reason = describe_dial_error(error, host, port)  # a service may listen at another address of this name
     return Result(CRITICAL, reason.replace("tcp", "udp", 1))
 
 

@@ -12,7 +12,7 @@ from rostra.wire.values.address import SANS_MAX, is_address, is_dns_name
 from rostra.wire.values.shell import shell_words
 
 if TYPE_CHECKING:
-    from rostra.runtime.tls.contexts import HttpsFiles
+    from rostra.runtime.tls.https import HttpsFiles
 
 #: In the order of the fields of `HttpsFiles`.
 _OF_FILES = ("cert_file", "key_file", "ca_file", "verify", "ca_path", "ciphers")
@@ -29,7 +29,7 @@ class Listener(NamedTuple):
     min_version: str
 
     def files(self, value_of: Callable[[str], Any]) -> HttpsFiles:
-        from rostra.runtime.tls.contexts import HttpsFiles
+        from rostra.runtime.tls.https import HttpsFiles
 
         return HttpsFiles(*(value_of(f"{self.prefix}_{name}") for name in _OF_FILES))
 
@@ -75,7 +75,7 @@ def _settle_rpc_verify(found: LoadState) -> None:
     elif v["rpc_verify"] and not has_ca:
         refuse_if_new(found, *found.origin("rpc_verify"), "it needs the nodes' CA: give ca_file or ca_path")
     elif v["rpc_verify"]:
-        from rostra.runtime.tls.contexts import HttpsFiles
+        from rostra.runtime.tls.https import HttpsFiles
 
         try:
             HttpsFiles("", "", v["check_ca_file"], True, v["check_ca_path"]).anchors()
@@ -94,7 +94,7 @@ def _settle_check_tls(found: LoadState) -> None:
     if not v["check_tls"]:
         return
     from rostra.runtime.parsing.pem import read_pem
-    from rostra.runtime.tls.contexts import HttpsFiles
+    from rostra.runtime.tls.https import HttpsFiles
 
     files = HttpsFiles(v["check_cert_file"], v["check_key_file"], v["check_ca_file"], True, v["check_ca_path"])
     try:
@@ -209,7 +209,7 @@ def _check_certificate(found: LoadState, prefix: str, files: HttpsFiles) -> None
 
 
 def _check_ciphers(found: LoadState, prefix: str, files: HttpsFiles) -> None:
-    from rostra.runtime.tls.contexts import cipher_suites
+    from rostra.runtime.tls.https import cipher_suites
 
     suites = cipher_suites(files.ciphers)
     if unusable := [name for name, usable in suites.items() if not usable and name not in _SUITES_OF_TLS_1_3]:

@@ -28,9 +28,10 @@ from rostra.agent.doctor.host import config_files, owner, read_small
 from rostra.agent.doctor.startup import other_servers
 from rostra.agent.startup_checks import lapse_message
 from rostra.runtime.network import event_loop
-from rostra.runtime.tls.contexts import explain, peer_node
+from rostra.runtime.tls.handshakes import explain
 from rostra.runtime.tls.identity import NodeIdentity, has_certificate
 from rostra.runtime.tls.join_token import JoinToken, parse_join_token
+from rostra.runtime.tls.peer import peer_node
 from rostra.runtime.tls.secret import is_loopback, local_secret_path, parse_secrets
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.rpc import check_hello, hello

@@ -10,7 +10,7 @@ so a new rule there would make them refuse older snapshots.
 
 import base64
 import json
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from itertools import islice
 from urllib.parse import urlsplit
 
@@ -33,11 +33,25 @@ _CURVES = ("secp256r1", "secp384r1", "secp521r1")
 _OF_KEY = {"RSA": "ne", "EC": "xy", "OKP": "x", "oct": "k"}
 
 
+def check_write(
+    given: object, stored: Callable[[Json], Json | None] = lambda _: None, ignored: list[Path] | None = None
+) -> Decoded:
+    """Decode an entry that is about to be written, and return it with all errors that forbid the write.
+
+    `stored` returns the entry that it would replace, whose errors are tolerated. It is called only after an error.
+    Routes use the function of this name in `agent/api/entries/validation.py`, which does not block the event loop.
+    """
+    entry, errors = read_entry(given, ignored)
+    if not errors and errors_of_new_write(entry):
+        errors = errors_of_new_write(entry, stored(entry))
+    return Decoded(entry, errors)
+
+
 def read_entry(given: object, ignored: list[Path] | None = None) -> Decoded:
     """Decode an entry like `mesh.entries.decode`, and also validate its regular expressions, filters and certificates.
 
     If `ignored` is given, unknown fields with an empty value are not errors, and their paths are appended to it.
-    A writer must also check `errors_of_new_write`.
+    This accepts every entry that a release has stored. A writer calls `check_write`.
     """
     decoder = Decoder(ignored)
     decoded = decode(given, decoder)

@@ -32,7 +32,7 @@ from rostra.wire.methods.mesh import CONNECTIONS_QUERIES, CONNECTIONS_RESPOND, H
 from rostra.wire.transport.frames import pack, unpack, unpack_first
 
 if TYPE_CHECKING:
-    from rostra.agent.context import Agent
+    from rostra.agent.proxies.host import ProxyHost
 
 #: A mesh gateway is left out, because it cannot see who calls.
 _KINDS = (SIDECAR, *GATEWAYS)
@@ -59,11 +59,11 @@ class Host(NamedTuple):
     rows: tuple[tuple[Any, ...], ...]
 
 
-def local_proxies(agent: Agent) -> list[ServiceRow]:
+def local_proxies(agent: ProxyHost) -> list[ServiceRow]:
     return [one.row for _, one in sorted(agent.local.with_draining.items()) if one.row.kind in _KINDS]
 
 
-async def ask_proxies(agent: Agent, source: str, destination: str, ends: bool, may: Callable[[str], bool]) -> Host:
+async def ask_proxies(agent: ProxyHost, source: str, destination: str, ends: bool, may: Callable[[str], bool]) -> Host:
     """List the connections from `source` to `destination`, and close them if `ends` is true.
 
     Only proxies for which `may(service_name)` is true are asked.
@@ -105,7 +105,7 @@ async def connections_of(
     return Host(sum(row[5] for row in rows), tuple(sorted(silent)), tuple(of_envoy), tuple(rows))
 
 
-async def serve_connection_commands(agent: Agent) -> None:
+async def serve_connection_commands(agent: ProxyHost) -> None:
     """Run the servers' commands to list or close connections, until cancelled.
 
     The RPC stream that delivers the commands is opened only once this host has a proxy.
@@ -132,7 +132,7 @@ async def serve_connection_commands(agent: Agent) -> None:
             await asyncio.sleep(_AGAIN_S)
 
 
-async def _obey(agent: Agent, number: int, source: str, destination: str, ends: bool, services: list[str]) -> None:
+async def _obey(agent: ProxyHost, number: int, source: str, destination: str, ends: bool, services: list[str]) -> None:
     host = await ask_proxies(agent, source, destination, ends, set(services).__contains__)
     about_max, rows_max = CONNECTIONS_BYTES_MAX
     about = pack((host.open, *(unpack(_as_fit(ids, about_max // 2 - 16)) for ids in (host.silent, host.of_envoy))))

@@ -8,7 +8,6 @@ listeners Envoy serves, and `supervisor.py` runs the processes.
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from rostra.agent.config import Config
 from rostra.agent.definitions.proxy_kinds import BUILTIN
 from rostra.agent.envoy.instances import Envoys
 from rostra.agent.proxies.supervisor import ProxiesUnit, ProxyProcesses, Wanted
@@ -36,9 +35,9 @@ class Sidecars:
         self.envoys.on_change.append(self._envoys_changed)
         self._compare()
 
-    def follow(self, config: Config) -> None:
-        """Apply a reloaded configuration. The log level affects only processes that start later."""
-        self.log_level = config.log_level
+    def set_log_level(self, log_level: str) -> None:
+        """Set the log level of the processes that start from now on."""
+        self.log_level = log_level
         self._compare()
 
     async def stop(self) -> None:

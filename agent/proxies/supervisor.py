@@ -8,34 +8,24 @@ when that end is closed. A proxy that is no longer needed is stopped gracefully 
 
 import asyncio
 import json
-import signal
-import socket
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from rostra.agent.companion_units import PROXIES_FILE, PROXIES_LOCK
-from rostra.agent.config import Config, ConfigErrors, load
-from rostra.agent.envoy.admin import short_path
 from rostra.agent.envoy.supervision.process import Envoy
-from rostra.agent.envoy.supervision.succession import UNIT_PREFIX
 from rostra.agent.proxies.builtin import Builtin
-from rostra.runtime.clocks.ticks import next_tick
-from rostra.runtime.concurrency.tasks import Tasks, describe_os_error, wait_at_most
-from rostra.runtime.network import event_loop
-from rostra.runtime.observability import conditions, log_queue
+from rostra.agent.proxies.unit_conditions import mirror_conditions
+from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.observability import log as _log
-from rostra.runtime.observability.escape import escape
-from rostra.runtime.process import core_dumps, signals, systemd
 from rostra.runtime.storage import damaged_files
-from rostra.runtime.storage.data_directory import DataDirectory, is_locked
-from rostra.wire.errors import BadRequest, RostraError
+from rostra.runtime.storage.data_directory import is_locked
+from rostra.wire.errors import BadRequest
 
-LOOK_EVERY_S = 0.25
 #: How often the agent checks that `proxies.json` is still intact.
 REPAIR_EVERY_S = 10.0
 LOCK = PROXIES_LOCK
@@ -44,11 +34,6 @@ FILE = PROXIES_FILE
 SHARED = ""
 
 log = _log.get("agent.proxies")
-SOCKET = "proxies.sock"
-POLL_S = 1.0
-RESPONSE_S = 10.0
-RESPONSE_BYTES_MAX = 8 << 20
-_SILENT = ("supervisor", "it does not respond", "Restart rostra-proxies.service.", False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,81 +201,6 @@ def left_running(data_dir: str) -> Wanted:
     return Wanted()
 
 
-def main(argv: Sequence[str]) -> int:
-    """Run `rostra connect proxies` with the agent's flags. Return 0 after SIGINT or SIGTERM, 1 if it cannot start."""
-    log_queue.protect_streams()
-    core_dumps.disable()
-    try:
-        config = load(argv)
-        _log.configure(config.log_level, as_json=config.log_json)
-        if not config.data_dir:
-            raise BadRequest("it needs the agent's -data-dir: there the agent says which proxies there are")
-        with DataDirectory.lock(config.data_dir, LOCK):
-            event_loop.run(_serve(config))
-        return 0
-    except (ConfigErrors, RostraError, OSError) as e:
-        if isinstance(e, ConfigErrors):
-            problems: list[object] = list(e.problems)
-        elif isinstance(e, RostraError):
-            problems = [e.message]
-        else:
-            problems = [describe_os_error(e)]
-        for problem in problems:
-            print(escape(f"rostra connect proxies: {problem}"), file=sys.stderr)
-        return 1
-
-
-async def _serve(config: Config) -> None:
-    stop = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    processes = ProxyProcesses(_command())
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, stop.set)
-
-    def renew() -> None:
-        systemd.reloading()
-        processes.command = _command()
-        processes.renew()
-        systemd.ready()
-
-    signals.on(signal.SIGHUP, renew, loop)
-    async with Tasks("agent.proxies") as tasks:
-        tasks.supervise("follow the agent", partial(_follow, Path(config.data_dir) / FILE, processes.follow))
-        tasks.supervise("publish conditions", partial(publish_conditions, Path(config.data_dir)))
-        tasks.supervise("tell systemd", systemd.run_watchdog)
-        systemd.ready(f"proxies of {config.node_name}")
-        await stop.wait()
-        systemd.stopping()
-    await processes.stop()
-
-
-def _command() -> tuple[str, ...]:
-    """Return the command that starts a proxy of the Rostra version that is installed now.
-
-    The systemd unit starts this program through a symlink, which an upgrade points at the new version. The interpreter
-    is found through that symlink, because `sys.executable` still belongs to the old version.
-    """
-    beside = Path(sys.argv[0]).resolve().with_name("python")
-    is_installed = (beside.parent.parent / "pyvenv.cfg").exists()
-    return str(beside) if is_installed else sys.executable, "-P", "-m", "rostra.connect_proxy"
-
-
-async def _follow(file: Path, use: Callable[[Wanted], None]) -> None:
-    """Poll `file`, and pass its parsed content to `use` after each change.
-
-    Polling with `stat` is cheaper than keeping a connection to the agent.
-    """
-    seen: tuple[int, int] | None = None
-    while True:
-        with suppress(FileNotFoundError):
-            status = file.stat()
-            if (now := (status.st_mtime_ns, status.st_ino)) != seen:
-                if (wanted := damaged_files.read_expendable(file, read_wanted)) is not None:
-                    use(wanted)
-                seen = now
-        await asyncio.sleep(LOOK_EVERY_S)
-
-
 def read_wanted(data: bytes) -> Wanted:
     """Parse `proxies.json`, ignoring fields that a newer agent may add. Raises BadRequest."""
     try:
@@ -305,53 +215,3 @@ def read_wanted(data: bytes) -> Wanted:
         raise BadRequest(
             f"{FILE} in the data directory is damaged ({e!r}): restart the agent, which rewrites it"
         ) from None
-
-
-# Show the conditions of `rostra connect proxies` among those of the agent.
-#
-# The unit sends them as JSON to each client of a socket in the data directory. Unlike a file, that works on a full
-# disk.
-
-
-async def publish_conditions(directory: Path) -> None:
-    """Serve this process's conditions until cancelled. Raises OSError."""
-
-    def respond(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer):
-            writer.write(json.dumps(conditions.current()).encode() + b"\n")
-
-    path = directory / SOCKET
-    path.unlink(missing_ok=True)
-    with socket.socket(socket.AF_UNIX) as listener:
-        with short_path(path) as short:
-            listener.bind(short)
-        path.chmod(0o600)
-        with closing(await asyncio.start_server(respond, sock=listener)):
-            await asyncio.Event().wait()
-
-
-async def mirror_conditions(directory: Path) -> None:
-    """Copy the unit's conditions to this process until cancelled."""
-    shown = set[str]()
-    while True:
-        rows = await _fetch(directory)
-        for part, problem, remedy, is_critical in rows:
-            conditions.record(UNIT_PREFIX + part, problem, remedy, is_critical=is_critical, for_s=2 * RESPONSE_S)
-        current = {row[0] for row in rows}
-        for part in shown - current:
-            conditions.clear(UNIT_PREFIX + part)
-        shown = current
-        await next_tick(POLL_S)
-
-
-async def _fetch(directory: Path) -> list[tuple[str, str, str, bool]]:
-    try:
-        async with asyncio.timeout(RESPONSE_S):
-            with short_path(directory / SOCKET) as short:
-                reader, writer = await asyncio.open_unix_connection(short, limit=RESPONSE_BYTES_MAX)
-            with closing(writer):
-                return [tuple(row[:4]) for row in json.loads(await reader.readline())]
-    except TimeoutError:
-        return [_SILENT]
-    except OSError, ValueError:  # the unit is restarting
-        return []

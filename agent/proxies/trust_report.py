@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from rostra.agent.cluster.interface import Key, Row
-from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
+from rostra.agent.proxies.host import ProxyHost
 from rostra.agent.registration.proxy_choice import wants_supervision
 from rostra.mesh.gateways import MESH
 from rostra.runtime.observability import log as _log
@@ -30,21 +30,21 @@ LOOK_S = 1.0
 _IDLE_S = 60.0
 
 
-async def report_trust_bundles(agent: Agent) -> None:
+async def report_trust_bundles(agent: ProxyHost) -> None:
     """Send a report whenever the trusted roots change during a rotation. Runs until cancelled."""
     await _keep_reporting(agent, Roots(), CA_REPORT_TRUST, _of_own_roots)
 
 
-async def report_site_roots(agent: Agent) -> None:
+async def report_site_roots(agent: ProxyHost) -> None:
     """Send a report whenever the trusted roots change during a linked site's rotation. Runs until cancelled."""
     await _keep_reporting(agent, SiteTrusts(), CA_REPORT_SITE_ROOTS, _of_site_roots)
 
 
 async def _keep_reporting[Report: (TrustReport, SiteRootsReport)](
-    agent: Agent,
+    agent: ProxyHost,
     query: Query[object],
     method: Method[Report, Done],
-    report_of: Callable[[Agent, Mapping[Key, Row]], Report | None],
+    report_of: Callable[[ProxyHost, Mapping[Key, Row]], Report | None],
 ) -> None:
     """Send each new report about the roots that `query` returns. `report_of` returns None outside a rotation."""
     told: object = None
@@ -63,7 +63,7 @@ async def _keep_reporting[Report: (TrustReport, SiteRootsReport)](
         await asyncio.sleep(LOOK_S)
 
 
-def _of_own_roots(agent: Agent, rows: Mapping[Key, Row]) -> TrustReport | None:
+def _of_own_roots(agent: ProxyHost, rows: Mapping[Key, Row]) -> TrustReport | None:
     roots = {str(key): read_row(RootRow, row) for key, row in rows.items() if key}
     if len(roots) < 2:
         return None
@@ -71,7 +71,7 @@ def _of_own_roots(agent: Agent, rows: Mapping[Key, Row]) -> TrustReport | None:
     return {"edition": edition_of(roots), "holders": holders}
 
 
-def _of_site_roots(agent: Agent, rows: Mapping[Key, Row]) -> SiteRootsReport | None:
+def _of_site_roots(agent: ProxyHost, rows: Mapping[Key, Row]) -> SiteRootsReport | None:
     """Return the roots of rotating sites that all proxies have acknowledged, and the first proxy that lacks one.
 
     Programs that cannot report, such as Connect-native applications, are left out.
@@ -90,14 +90,14 @@ def _of_site_roots(agent: Agent, rows: Mapping[Key, Row]) -> SiteRootsReport | N
     return {"trusts": sorted(trusted), "behind": behind}
 
 
-def _holders(agent: Agent, roots: dict[str, RootRow]) -> Iterator[Holder]:
+def _holders(agent: ProxyHost, roots: dict[str, RootRow]) -> Iterator[Holder]:
     active_id = next((root.id for root in roots.values() if root.active), "")
     yield Holder("", tuple(sorted(roots)), min(agent.leaves.root_ids() - {active_id}, default=active_id))
     for holder in _proxy_holders(agent):
         yield holder._replace(trusts=tuple(root for root in holder.trusts if not root.startswith(SITE_ROOT)))
 
 
-def _proxy_holders(agent: Agent) -> Iterator[Holder]:
+def _proxy_holders(agent: ProxyHost) -> Iterator[Holder]:
     """Yield what each proxy and Connect-native service of this host trusts, including the roots of linked sites."""
     for service_id, service in sorted(agent.local.services.items()):
         if service_id in agent.proxies.revocations.closed:

@@ -427,7 +427,7 @@ class Leaves:
         return int(self.wall.now() * 1000)
 
     async def _sign(self, key: tuple[str, str], before: Leaf | None, roots: Live[Any]) -> Leaf:
-        from rostra.runtime.tls.contexts import create_csr
+        from rostra.runtime.tls.csr import create_csr
 
         service, token = key
         uri = self._uri(service, roots)

@@ -1,6 +1,6 @@
 """Anti-entropy: make this node's rows in the catalog match the agent's local state.
 
-The pure function `plan` turns the differences into catalog writes. `AntiEntropy` calls `plan` in sync *rounds*. A round
+`sync_plan.py` turns the differences into catalog writes. `AntiEntropy` sends those writes in sync *rounds*. A round
 runs after each local change, and whenever the agent's watches on the catalog report a change other than its own write.
 A service that somebody deregisters from the catalog is therefore registered again. Rounds never overlap, and each round
 covers all changes since the previous round. After making a change, call `settled` to wait for the round that syncs it.
@@ -18,32 +18,27 @@ are sent with the node's key instead (`own_node.py`). The same key reads the row
 """
 
 import asyncio
-import heapq
 import random as _random
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from itertools import batched
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rostra.agent.checks.check import CRITICAL, PASSING
 from rostra.agent.cluster.access.tokens import Tokens
-from rostra.agent.cluster.interface import Key, Row, Servers
-from rostra.agent.definitions.fields import frozen
-from rostra.agent.registration import own_node
-from rostra.agent.registration.bounds import SERVERS_SERVICE, check_fields, in_commands, service_fields
-from rostra.agent.registration.inventory import Index
+from rostra.agent.cluster.interface import Servers
+from rostra.agent.registration import catalog_view, own_node
+from rostra.agent.registration.catalog_view import CatalogWatches, RecentWrites, RowKey, Scope
 from rostra.agent.registration.leader_report import LeaderReport
+from rostra.agent.registration.sync_plan import NodeIdentity, NodeView, Step, plan, tags_to_adopt
 from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.concurrency.tasks import Tasks, finish_all, wait_at_most
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
 from rostra.runtime.observability.metrics import Histogram, Metrics
 from rostra.server.state.discovery.catalog import (
-    REPORTED,
-    SERF_HEALTH,
     Deregister,
     NodeServices,
     Register,
@@ -51,7 +46,7 @@ from rostra.server.state.discovery.catalog import (
 )
 from rostra.server.state.discovery.health import NodeChecks
 from rostra.server.state.engine.normalize import is_worse
-from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow, read_row
+from rostra.server.state.engine.rows import CheckRow, NodeRow, ServiceRow
 from rostra.wire.caller import Caller
 from rostra.wire.conventions.refusals import OF_NODE_MAX, TEXT_CHARS_MAX
 from rostra.wire.errors import Denied, RostraError
@@ -59,7 +54,6 @@ from rostra.wire.methods.mesh import REFUSALS_REPORT
 
 if TYPE_CHECKING:
     from rostra.agent.cluster.caching.cache import Results
-    from rostra.agent.cluster.caching.live import Live
     from rostra.agent.registration.local import LocalAgent
     from rostra.agent.registration.registered import LocalService
 
@@ -68,78 +62,10 @@ RETRY_S = 15.0
 BEHIND_TELL_S = 10.0  # while there is no leader, the sync is retried every second
 #: How long a caller waits for the catalog. Once the catalog is unreachable, all callers share this time.
 SETTLE_WITHIN_S = 2.0
-#: How long the watches may lag behind a write. If they lag longer, the catalog is read directly.
-WATCH_LAG_S = 0.5
 _AT_ONCE = 16  # concurrent writes
-#: The last stage. It takes instances out of service, after those that replace them have been written.
-_WITHDRAWAL = 3
-#: The position of `create_index`, which `modify_index` follows, in each row type.
-_INDEXES_AT: dict[type, int] = {row: row._fields.index("create_index") for row in (NodeRow, ServiceRow, CheckRow)}
 
-_Row = NodeRow | ServiceRow | CheckRow
-#: "node", "service" or "check", and the row's ID in lower case. The node's ID is "".
-_RowKey = tuple[str, str]
 
 log = _log.get("agent.sync")
-
-
-@dataclass(frozen=True, slots=True)
-class NodeIdentity:
-    """The node's own data, as the agent registers it in the catalog."""
-
-    name: str
-    id: str
-    address: str
-    datacenter: str
-    tagged_addresses: Mapping[str, str] = field(default_factory=dict)
-    meta: Mapping[str, str] = field(default_factory=dict)
-
-
-@dataclass(frozen=True)
-class NodeView:
-    """The services and checks of one node, in the agent or in the catalog. `node` is None if it is not registered."""
-
-    node: NodeRow | None
-    services: Mapping[str, ServiceRow]
-    checks: Mapping[str, CheckRow]
-
-    @classmethod
-    def of(cls, node_rows: Mapping[Key, Row], check_rows: Mapping[Key, Row]) -> NodeView:
-        """Build a `NodeView` from the results of the queries `catalog.node` and `health.node`."""
-        node = node_rows.get(("",))
-        services = (read_row(ServiceRow, row) for key, row in node_rows.items() if key[0] == "s")
-        checks = (read_row(CheckRow, row) for row in check_rows.values())
-        return cls(
-            read_row(NodeRow, node) if node is not None else None,
-            {s.id: s for s in services},
-            {c.id: c for c in checks},
-        )
-
-    def lists(self, service_id: str) -> bool:
-        """Return whether this instance is present, in any letter case. "" stands for the node."""
-        return service_id.lower() in self._folded_ids if service_id else self.node is not None
-
-    @cached_property
-    def _folded_ids(self) -> set[str]:
-        return set(map(str.lower, self.services))
-
-
-@dataclass(frozen=True, slots=True)
-class Step:
-    """One catalog write. `token_of` is the ID of the service whose token it needs, or "" for the agent's token."""
-
-    command: Register | Deregister
-    token_of: str = ""
-    what: str = ""
-    stage: int = 1  # the steps of one stage are written concurrently; later stages depend on them
-    removed_checks: tuple[str, ...] = ()  # IDs, including those that go with a removed service
-
-    @property
-    def check_ids(self) -> tuple[str, ...]:
-        """Return the IDs of the checks that the command writes or removes."""
-        if isinstance(self.command, Register):
-            return tuple(check["id"] for check in self.command.checks)
-        return self.removed_checks
 
 
 class Refusal(NamedTuple):
@@ -150,382 +76,6 @@ class Refusal(NamedTuple):
     is_denied: bool  # by ACLs
     service_name: str = ""
     state: str = ""  # see `refusal_state`; "" if the catalog cannot be read
-
-
-@dataclass(slots=True)
-class Scope:
-    """The IDs, in lower case, of the services and checks that one sync round compares with the catalog."""
-
-    services: set[str] = field(default_factory=set)
-    checks: set[str] = field(default_factory=set)
-
-    def __len__(self) -> int:
-        return len(self.services) + len(self.checks)
-
-    def add(self, services: Iterable[str] = (), checks: Iterable[str] = ()) -> None:
-        self.services.update(map(str.lower, services))
-        self.checks.update(map(str.lower, checks))
-
-
-def plan(
-    identity: NodeIdentity,
-    services: Mapping[str, ServiceRow],
-    checks: Mapping[str, CheckRow],
-    catalog: NodeView,
-    *,
-    is_server: bool = False,
-    deferred: frozenset[str] = frozenset(),
-) -> list[Step]:
-    """Return the writes that make `catalog` match the local node, services and checks.
-
-    A check whose ID is in `deferred` is not written if only its output differs.
-    """
-    services, checks = _of_each_id(services, checks)
-    node_is_known = catalog.node is not None and _same_node(identity, catalog.node)
-    due: dict[str, list[CheckRow]] = {}  # by service
-    for check_id, row in checks.items():
-        if not _same_check(row, catalog.checks.get(check_id), ignore_output=check_id in deferred):
-            due.setdefault(row.service_id, []).append(row)
-    steps: list[Step] = []
-    if not node_is_known:
-        steps.append(Step(_register(identity, False), what="node", stage=0))
-    for service_id, service in services.items():
-        commands = in_commands(due.get(service_id, ()))
-        if not _same_service(service, catalog.services.get(service_id)):
-            first = _register(identity, True, service, next(commands, ()))
-            steps.append(Step(first, service_id, f"service {service_id}"))
-        for some in commands:
-            fails = any(is_worse(row.status, catalog.checks.get(row.id, row).status) for row in some)
-            stage = _WITHDRAWAL if fails else 2
-            steps.append(Step(_register(identity, True, None, some), service_id, f"checks of {service_id}", stage))
-    for some in in_commands(due.get("", ())):
-        steps.append(Step(_register(identity, True, None, some), "", "checks of the node"))
-    return [*steps, *_removals(identity, services, checks, catalog, is_server)]
-
-
-def _of_each_id(
-    services: Mapping[str, ServiceRow], checks: Mapping[str, CheckRow]
-) -> tuple[Mapping[str, ServiceRow], Mapping[str, CheckRow]]:
-    """Among services or checks whose IDs differ only by case, keep the last, as the catalog does.
-
-    Otherwise they would overwrite each other in the catalog at every sync.
-    """
-    last = {i.lower(): i for i in services}
-    last_check = {i.lower(): i for i in checks}
-    if len(last) < len(services):
-        services = {i: services[i] for i in last.values()}
-    if len(last_check) < len(checks):
-        checks = {i: checks[i] for i in last_check.values()}
-    respelled = {
-        i: row._replace(service_id=last[row.service_id.lower()])
-        for i, row in checks.items()
-        if row.service_id not in services and row.service_id.lower() in last
-    }
-    return services, {**checks, **respelled} if respelled else checks
-
-
-def tags_to_adopt(services: Mapping[str, ServiceRow], catalog: NodeView) -> dict[str, tuple[str, ...]]:
-    """Return the catalog's tags for services with EnableTagOverride whose local tags differ."""
-    return {
-        service_id: catalog.services[service_id].tags
-        for service_id, service in services.items()
-        if service.enable_tag_override
-        and service_id in catalog.services
-        and tuple(catalog.services[service_id].tags) != service.tags
-    }
-
-
-def _removals(
-    identity: NodeIdentity,
-    services: Mapping[str, ServiceRow],
-    checks: Mapping[str, CheckRow],
-    catalog: NodeView,
-    is_server: bool,
-) -> Iterable[Step]:
-    # A service whose local ID differs only by case is not removed: registering it updates the catalog's spelling.
-    ids = {i.lower() for i in services}
-    check_ids = {i.lower() for i in checks}
-    gone: dict[str, list[str]] = {  # service ID -> its checks
-        i: [] for i in catalog.services if i.lower() not in ids and not (is_server and i == SERVERS_SERVICE)
-    }
-    stray: list[CheckRow] = []
-    for check_id, check in catalog.checks.items():
-        is_ours = check_id != SERF_HEALTH and not (is_server and check.service_id == SERVERS_SERVICE)
-        if check.service_id in gone:
-            gone[check.service_id].append(check_id)
-        elif is_ours and check_id.lower() not in check_ids:
-            stray.append(check)
-    names = {row.name for row in services.values()}
-    for service_id, its_checks in gone.items():
-        command = Deregister(identity.name, service_id=service_id)
-        stage = _WITHDRAWAL if catalog.services[service_id].name in names else 1
-        yield Step(command, service_id, f"service {service_id}", stage, tuple(its_checks))
-    for check in stray:
-        command = Deregister(identity.name, check_id=check.id)
-        yield Step(command, check.service_id, f"check {check.id}", removed_checks=(check.id,))
-
-
-def _register(
-    identity: NodeIdentity, node_is_known: bool, service: ServiceRow | None = None, checks: tuple[CheckRow, ...] = ()
-) -> Register:
-    return Register(
-        node=identity.name,
-        address=identity.address,
-        node_id=identity.id,
-        datacenter=identity.datacenter,
-        tagged_addresses=dict(identity.tagged_addresses),
-        node_meta=dict(identity.meta),
-        skip_node_update=node_is_known,
-        service=service_fields(service) if service is not None else None,
-        checks=tuple(check_fields(check) for check in checks),
-    )
-
-
-def _same_node(identity: NodeIdentity, row: NodeRow) -> bool:
-    return (
-        row.id == identity.id
-        and row.address == identity.address
-        and dict(row.tagged_addresses) == dict(identity.tagged_addresses)
-        and dict(row.meta) == dict(identity.meta)
-    )
-
-
-def _same_service(ours: ServiceRow, theirs: ServiceRow | None) -> bool:
-    return theirs is not None and _same_but_for_indexes(ours, theirs)
-
-
-def _same_but_for_indexes(ours: tuple[object, ...], theirs: tuple[object, ...]) -> bool:
-    ours = _without_indexes(ours)
-    theirs = _without_indexes(theirs)
-    return ours == theirs or bool(frozen(ours) == frozen(theirs))
-
-
-def _without_indexes(row: tuple[object, ...]) -> tuple[object, ...]:
-    at = _INDEXES_AT[type(row)]
-    return tuple(row[:at] + row[at + 2 :])
-
-
-def _same_check(ours: CheckRow, theirs: CheckRow | None, *, ignore_output: bool) -> bool:
-    if theirs is None:
-        return False
-    if ignore_output and not theirs.output.endswith(REPORTED):
-        theirs = theirs._replace(output=ours.output)
-    return _without_indexes(ours) == _without_indexes(theirs)
-
-
-class _Watches:
-    """This node's services and checks in the catalog, kept up to date by one watch for each.
-
-    After each update, `changed` is called with the keys of the changed rows. There are none if a watch is denied.
-    """
-
-    def __init__(self, services: Live[Any], checks: Live[Any], changed: Callable[[list[_RowKey]], None]) -> None:
-        self._services = services
-        self._checks = checks
-        self._changed = changed
-        self._service_ids: Index[str] = Index()  # by ID in lower case
-        self._check_ids: Index[str] = Index()
-        self._index(services.rows, checks.rows)
-        self._removers = (
-            services.on_change(lambda: self._index(services.changed_keys, ())),
-            checks.on_change(lambda: self._index((), checks.changed_keys)),
-        )
-
-    def close(self) -> None:
-        for remove in self._removers:
-            remove()
-
-    async def ready(self, timeout_s: float) -> bool:
-        """Wait until both watches have a result, or one is denied. Return False on timeout."""
-        try:
-            return await self._services.ready(timeout_s) and await self._checks.ready(timeout_s)
-        except Denied:
-            return True
-
-    @property
-    def is_denied(self) -> bool:
-        return self._services.refusal is not None or self._checks.refusal is not None
-
-    def row(self, what: str, folded: str) -> _Row | None:
-        """Return the row with this `_RowKey`, or None if the watches do not show one."""
-        if self.is_denied:  # the rows are no longer updated
-            return None
-        if what == "service":
-            for i in self._service_ids[folded]:
-                return read_row(ServiceRow, self._services.rows["s", i])
-        elif what == "check":
-            for i in self._check_ids[folded]:
-                return read_row(CheckRow, self._checks.rows[i])
-        elif node := self._services.rows.get(("",)):
-            return read_row(NodeRow, node)
-        return None
-
-    def picture(self, scope: Scope) -> NodeView:
-        """Return the node, and the services and checks in `scope`."""
-        if self.is_denied:  # the rows are no longer updated
-            return NodeView(None, {}, {})
-        node_rows = self._services.rows
-        check_rows = self._checks.rows
-        node = node_rows.get(("",))
-        return NodeView(
-            read_row(NodeRow, node) if node is not None else None,
-            {i: read_row(ServiceRow, node_rows["s", i]) for one in scope.services for i in self._service_ids[one]},
-            {i: read_row(CheckRow, check_rows[i]) for one in scope.checks for i in self._check_ids[one]},
-        )
-
-    def _index(self, node_keys: Iterable[Key], check_keys: Iterable[Key]) -> None:
-        changed = []
-        for key in node_keys:
-            if key[0] == "s":
-                i = key[1]
-                (self._service_ids.add if key in self._services.rows else self._service_ids.discard)(i.lower(), i)
-                changed.append(("service", i.lower()))
-            else:
-                changed.append(("node", ""))
-        for i in map(str, check_keys):
-            (self._check_ids.add if i in self._checks.rows else self._check_ids.discard)(i.lower(), i)
-            changed.append(("check", i.lower()))
-        self._changed([] if self.is_denied else changed)
-
-
-class _Write(NamedTuple):
-    """A row that the agent recently wrote to the catalog. `row` is None if the agent removed the row.
-
-    The catalog watches may lag behind a write, so this record overrides their results during a grace period. `until` is
-    the monotonic time at which the grace period expires.
-    """
-
-    id: str
-    row: _Row | None
-    until: float
-
-
-class _Written:
-    """The agent's recent catalog writes, which override the results of its catalog watches while those may lag
-    behind.
-    """
-
-    def __init__(self) -> None:
-        self._rows: dict[_RowKey, _Write] = {}
-        self._due: list[tuple[float, _RowKey]] = []  # a heap; an entry is stale if its row has another time
-
-    def covers(self, keys: Iterable[_RowKey]) -> bool:
-        """Return whether recent writes override all these rows. `expire` then detects any foreign change of them."""
-        return self._rows.keys() >= set(keys)
-
-    def note(self, step: Step, ours: NodeView) -> None:
-        """Record a successful write. `ours` holds the rows from which the command was built."""
-        command = step.command
-        if isinstance(command, Register):
-            if not command.skip_node_update:
-                node = NodeRow(
-                    command.node,
-                    command.node_id,
-                    command.address,
-                    command.datacenter,
-                    command.tagged_addresses,
-                    command.node_meta,
-                )
-                self._put("node", "", node, WATCH_LAG_S)
-            if command.service is not None:
-                self._put("service", command.service["id"], ours.services[command.service["id"]], WATCH_LAG_S)
-        elif command.service_id:
-            self._put("service", command.service_id, None, WATCH_LAG_S)
-        for check_id in step.check_ids:
-            self._put("check", check_id, ours.checks[check_id] if isinstance(command, Register) else None, WATCH_LAG_S)
-
-    def _put(self, what: str, row_id: str, row: _Row | None, trusted_s: float) -> None:
-        key = (what, row_id.lower())
-        until = time.monotonic() + trusted_s
-        before = self._rows.get(key)
-        if before is not None and before.until >= until and row is not None:
-            until = before.until  # hidden from the agent's token: the watches will not show this write either
-        else:
-            heapq.heappush(self._due, (until, key))
-        self._rows[key] = _Write(row_id, row, until)
-
-    def expire(self, watches: _Watches) -> bool:
-        """Forget each recent write whose grace period has expired and that the catalog watches now show.
-
-        Return False if a write's grace period has expired but the watches do not show the write. Either the watches
-        lag, or somebody else changed the row. The caller must then read the catalog directly and pass the result to
-        `confirm`.
-        """
-        now = time.monotonic()
-        while self._due and self._due[0][0] <= now:
-            until, key = self._due[0]
-            if (write := self._rows.get(key)) is not None and write.until == until:
-                if not _shows(watches.row(*key), write.row):
-                    return False
-                del self._rows[key]
-            heapq.heappop(self._due)
-        return True
-
-    def laid_over(self, seen: NodeView, scope: Scope | None = None) -> NodeView:
-        """Return the catalog rows `seen`, with the agent's recent writes applied. If `scope` is given, `seen`
-        and the result have only its services and checks.
-        """
-        if scope is None:
-            scope = Scope(*({i for its, i in self._rows if its == what} for what in ("service", "check")))
-
-        def corrected(what: str, rows: Mapping[str, object], ids: set[str]) -> dict[str, Any]:
-            found = {i: row for i, row in rows.items() if (what, i.lower()) not in self._rows}
-            for folded in ids:
-                if (write := self._rows.get((what, folded))) and write.row is not None:
-                    found[write.id] = write.row
-            return found
-
-        node = self._rows.get(("node", ""))
-        return NodeView(
-            node.row if node is not None and isinstance(node.row, NodeRow) else seen.node,
-            corrected("service", seen.services, scope.services),
-            corrected("check", seen.checks, scope.checks),
-        )
-
-    def confirm(self, read: NodeView, hidden_s: float | None) -> None:
-        """Compare the agent's recent writes with `read`, the rows that were just read directly from the catalog.
-
-        A write that appears in `read` gets a new grace period. The other writes are forgotten.
-
-        Pass `hidden_s` if ACLs may have hidden rows from `read`. A written row that is missing from `read` is then
-        assumed to exist for `hidden_s` more seconds.
-        """
-        rows = self._rows
-        self._rows = {}
-        self._due = []
-        shown = _by_folded_id(read)
-        for (what, folded), (row_id, row, _) in rows.items():
-            if _shows(shown.get((what, folded)), row):
-                self._put(what, row_id, row, WATCH_LAG_S)
-            elif hidden_s is not None and (what, folded) not in shown:
-                self._put(what, row_id, row, hidden_s)
-
-    def remember(self, rows: NodeView, visible: NodeView, for_s: float) -> None:
-        """Treat those of `rows` that are not `visible` to the watches like recent writes, for `for_s` seconds."""
-        shown = _by_folded_id(visible)
-        for key, row in _by_folded_id(rows).items():
-            if key not in shown:
-                self._put(key[0], "" if isinstance(row, NodeRow) else row.id, row, for_s)
-
-    def due_at(self) -> float | None:
-        """Return the monotonic time at which `expire` should be called next."""
-        return self._due[0][0] if self._due else None
-
-
-def _by_folded_id(picture: NodeView) -> dict[_RowKey, _Row]:
-    """Index a node's rows by type ("node", "service" or "check") and lower-case ID.
-
-    `_Written` uses the same keys, because a catalog write replaces any row whose ID differs only by case.
-    """
-    rows: dict[_RowKey, _Row] = {("node", ""): picture.node} if picture.node is not None else {}
-    rows |= {("service", i.lower()): row for i, row in picture.services.items()}
-    return rows | {("check", i.lower()): row for i, row in picture.checks.items()}
-
-
-def _shows(there: _Row | None, row: _Row | None) -> bool:
-    if row is None or there is None:
-        return row is there
-    return _same_but_for_indexes(row, there)
 
 
 @dataclass(eq=False, repr=False)
@@ -563,9 +113,9 @@ class AntiEntropy:
         self._denied_since: float | None = None  # since when the servers refuse to read with the agent's token
         self._is_token_denied = False  # the agent's token, by the watches
         self._sees_all = True  # False if the last direct read may have lacked rows
-        self._written = _Written()
+        self._written = RecentWrites()
         #: While a round writes: the rows that the watches report. A report can arrive before the result of its write.
-        self._reported: set[_RowKey] | None = None
+        self._reported: set[RowKey] | None = None
         self._is_reading = False  # from the start of a direct read until one succeeds; it may forget recent writes
         self._rounds = Histogram()
         self._tasks = Tasks("agent.sync")
@@ -601,7 +151,7 @@ class AntiEntropy:
         change = self.local.last_change
         self._compare_soon(change.services, change.checks)
 
-    def _catalog_changed(self, keys: Collection[_RowKey]) -> None:
+    def _catalog_changed(self, keys: Collection[RowKey]) -> None:
         """Schedule a comparison of the rows that the watches report, unless the agent has just written them."""
         if keys and self._reported is not None:
             self._reported.update(keys)
@@ -676,10 +226,10 @@ class AntiEntropy:
             self._full_due = True
             services = self.results.live(NodeServices(self.identity.name), token=token)
             checks = self.results.live(NodeChecks(self.identity.name), token=token)
-            with closing(_Watches(services, checks, self._catalog_changed)) as watches:
+            with closing(CatalogWatches(services, checks, self._catalog_changed)) as watches:
                 await self._run_with(token, watches)
 
-    async def _run_with(self, token: str, watches: _Watches) -> None:
+    async def _run_with(self, token: str, watches: CatalogWatches) -> None:
         """Run sync rounds until the agent's token changes."""
         while token == self.tokens.agent:
             try:
@@ -697,7 +247,7 @@ class AntiEntropy:
                 self._behind.warn("cannot update the catalog; retrying", error=why)
                 await wait_at_most(min(1.0, self._retry_pause_s()), self._wake.wait())
 
-    async def _wait_for_work(self, watches: _Watches) -> None:
+    async def _wait_for_work(self, watches: CatalogWatches) -> None:
         """Wait until a round is needed. Meanwhile, forget the recent writes that the watches confirm."""
         while True:
             due = [at for at in (self._written.due_at(), self._retry_at) if at is not None]
@@ -708,7 +258,7 @@ class AntiEntropy:
     def _is_retry_due(self) -> bool:
         return self._retry_at is not None and self._retry_at <= time.monotonic()
 
-    async def _round(self, watches: _Watches) -> None:
+    async def _round(self, watches: CatalogWatches) -> None:
         is_full = self._full_due or self._is_retry_due() or watches.is_denied != self._is_token_denied
         self._is_token_denied = watches.is_denied
         self._full_due = False
@@ -735,7 +285,7 @@ class AntiEntropy:
         elif is_full or self._retry_at is None:
             self._retry_at = time.monotonic() + self._retry_pause_s()
 
-    def _complete(self, scope: Scope, watches: _Watches) -> NodeView:
+    def _complete(self, scope: Scope, watches: CatalogWatches) -> NodeView:
         """Extend `scope`, the set of IDs to sync, with the related rows that `plan` needs. Return the catalog's rows
         for the extended scope.
 
@@ -803,7 +353,7 @@ class AntiEntropy:
                     await own_node.read_table(self.servers, "checks", CheckRow),
                 )
                 self._sees_all = True
-        hidden_s = WATCH_LAG_S if is_full else self.full_every_s
+        hidden_s = catalog_view.WATCH_LAG_S if is_full else self.full_every_s
         self._written.confirm(read, None if self._sees_all else hidden_s)
         if watched is not read:
             self._written.remember(read, watched, self.full_every_s)

@@ -27,6 +27,7 @@ from rostra.mesh.fields import Json
 from rostra.mesh.flows import GRPC_FAILURES, UNKNOWN, Counts, Flow
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.kinds.telemetry import Policy
+from rostra.mesh.log_redaction import without_tokens
 from rostra.wire.values.durations import MILLISECOND
 
 _KEYS = sorted([*log_format.KEYS, *log_format.OWN_KEYS])
@@ -52,7 +53,7 @@ _TAGS = {
 
 def of_envoy(told: Json, traffic: Traffic) -> Json:
     """Build a record from an entry of Envoy's access log, whose format `observability/telemetry.py` defines."""
-    told = log_format.without_tokens(told)
+    told = without_tokens(told)
     service = traffic.own.service
     status = told["response_code"]
     trace, span, parent, flag = (told["span"] or "---").split("-")

@@ -9,5 +9,9 @@ access.py         applies the access policy of the servers to all parts
 parts.py          `Agent`, with the local state, the caches and the proxies' snapshots
 listening.py      the HTTP API, and what all listeners share
 mesh.py           the xDS ports, Envoy and the sidecars
-running.py        `RunningAgent`, which has the order of startup; the link to a server, the join port and DNS
+connection.py     the link to a server
+join_port.py      the join port
+dns.py            the DNS server
+reloading.py      applies a reloaded configuration
+running.py        `RunningAgent`, which has the order of startup
 """

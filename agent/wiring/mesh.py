@@ -59,7 +59,7 @@ async def serve_mesh(
     sidecars = Sidecars(envoys, processes, own_url, config.log_level, is_shared)
     sidecars.start()
     lifetime.stop_steps.append(("sidecars", sidecars.stop))
-    reload.parts += [sidecars.follow, lambda config: envoys.changed()]
+    reload.parts += [lambda config: sidecars.set_log_level(config.log_level), lambda config: envoys.changed()]
     return ports
 
 

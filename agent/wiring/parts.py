@@ -23,8 +23,8 @@ from rostra.agent.offline.state import OfflineState
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration.anti_entropy import AntiEntropy
-from rostra.agent.registration.anti_entropy import NodeIdentity as AboutNode
 from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.sync_plan import NodeIdentity as AboutNode
 from rostra.agent.reload import Reload
 from rostra.agent.views.row_filters import mesh_rule
 from rostra.agent.wiring.access import AccessControl

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from time import thread_time
 from typing import Any, NamedTuple
 
-from rostra.runtime.tls.contexts import AGENTS_GIVE_WAY_S, HANDSHAKES_AT_ONCE, yield_to_established
+from rostra.runtime.tls.handshakes import AGENTS_GIVE_WAY_S, HANDSHAKES_AT_ONCE, yield_to_established
 from rostra.wire.transport import scheduler
 from tests.sim.world import Clock, Handle, Loop, World
 

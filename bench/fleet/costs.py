@@ -15,8 +15,9 @@ from typing import Any
 
 import uvloop
 
-from rostra.runtime.tls.contexts import Handshakes, peer_key_hash, peer_node, peer_public_key
+from rostra.runtime.tls.handshakes import Handshakes
 from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.peer import peer_key_hash, peer_node, peer_public_key
 from rostra.runtime.tls.secret import generate_secret
 
 CONNECTIONS = 200

@@ -27,10 +27,10 @@ from rostra.agent.context import Agent
 from rostra.agent.http.blocking import lock_clients
 from rostra.agent.proxies.connections import serve_connection_commands
 from rostra.agent.proxies.trust_report import report_trust_bundles
-from rostra.agent.wiring import parts, running
+from rostra.agent.wiring import connection, parts, running
+from rostra.agent.wiring.dns import serve_dns
 from rostra.agent.wiring.lifetime import Lifetime
 from rostra.agent.wiring.own_node import OwnNode
-from rostra.agent.wiring.running import serve_dns
 from rostra.agent.wiring.server_search import ServerSearch
 from rostra.dns.serve import DnsServer
 from rostra.runtime.process import tuning
@@ -199,7 +199,7 @@ def lighten(dials_at_once: int = 0) -> None:
     """Remove per-process parts from the agent's wiring, and let all agents share decoded data."""
     if dials_at_once:
         _Link.dials = asyncio.Semaphore(dials_at_once)
-    running.ServerLink = _Link
+    connection.ServerLink = _Link
     running.build_http = lambda *_: SimpleNamespace(
         lock_clients=SimpleNamespace(holders_may_wait_s=lambda: float("inf"))
     )

@@ -34,10 +34,10 @@ from bench.processes import Failure
 from rostra import __version__
 from rostra.agent.cluster.membership.join import ServerHint
 from rostra.agent.config import load
-from rostra.agent.wiring import running
+from rostra.agent.wiring import join_port
 from rostra.runtime.observability import log as logging
-from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.node_role import server_key_hash
+from rostra.runtime.tls.peer import peer_key_hash
 from rostra.runtime.tls.secret import generate_secret
 from rostra.server.leader import probing
 from rostra.server.members import clones
@@ -80,7 +80,7 @@ def _leave_the_machine() -> None:
     lighten()
     gc.disable()  # a collection of the agents' garbage must not count as a server's work
     pysyncobj.syncobj.monotonicTime = lambda: Hands.world.now
-    running.JoinListener = lambda *_, **__: SimpleNamespace(start=lambda *_: asyncio.sleep(0), stop=None)
+    join_port.JoinListener = lambda *_, **__: SimpleNamespace(start=lambda *_: asyncio.sleep(0), stop=None)
     Endpoint.listen_tcp = Endpoint.listen_unix = lambda *_: None
     SharedBarrier.open = lambda *_: False
     probing.is_port_open = clones.is_port_open = _is_open

@@ -36,8 +36,9 @@ from rostra.mesh import replay
 from rostra.mesh.flows import DAY, Counts, Flow, FlowQuery
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import log
-from rostra.runtime.tls.contexts import client_context, peer_key_hash
+from rostra.runtime.tls.contexts import client_context
 from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.peer import peer_key_hash
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.wire.transport.frames import unpack
 

@@ -20,9 +20,10 @@ from rostra.connect_proxy.gateway.routes import INBOUND, NOT_EXPORTED, NOT_LOCAL
 from rostra.connect_proxy.gateway.snapshot import CONNECT_TIMEOUT_MS, GatewaySnapshot
 from rostra.connect_proxy.host_names import HostNames
 from rostra.connect_proxy.hot_restart import HANDSHAKES_S, RETIRED_S_MAX
+from rostra.connect_proxy.listener import Listener, ListenerOwner
 from rostra.connect_proxy.log import Log
 from rostra.connect_proxy.loop import Loop
-from rostra.connect_proxy.serve import HANDSHAKES_MAX, Limits, Listener, ListenerOwner, connections_allowed
+from rostra.connect_proxy.serve import HANDSHAKES_MAX, Limits, connections_allowed
 from rostra.connect_proxy.session import ConnectionStats, Edge
 from rostra.connect_proxy.snapshot import Address, Endpoint
 from rostra.connect_proxy.stats import of_process

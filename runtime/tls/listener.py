@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.network.accept import accept_or_leave_queued
-from rostra.runtime.tls.contexts import Handshakes, Pace
+from rostra.runtime.tls.handshakes import Handshakes, Pace
 
 #: Maximum time for which a silent client holds a connection.
 HANDSHAKE_S = 10.0

@@ -9,7 +9,7 @@ import ssl
 from pathlib import Path
 from typing import Any
 
-from rostra.runtime.tls.contexts import peer_key_hash
+from rostra.runtime.tls.peer import peer_key_hash
 
 CLIENT_ONLY = "client-only"
 

@@ -13,7 +13,7 @@ from cryptography import x509
 from rostra.acl.identity import ServiceIdentity
 from rostra.runtime.parsing.inputs import in_memory
 from rostra.runtime.parsing.pem import as_pem, in_chain_order
-from rostra.runtime.tls.contexts import create_csr
+from rostra.runtime.tls.csr import create_csr
 from rostra.runtime.tls.enrolment_ca import pem
 from rostra.server.ca import issue
 from rostra.server.ca.rotation import lives

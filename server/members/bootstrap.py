@@ -31,7 +31,7 @@ from msgspec.structs import replace
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.observability import log as _log
 from rostra.runtime.storage.files import write_durably
-from rostra.runtime.tls.contexts import explain
+from rostra.runtime.tls.handshakes import explain
 from rostra.server.members.bootstrap_file import (
     EXPECT_MAX,
     FILE_NAME,

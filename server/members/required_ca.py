@@ -8,7 +8,8 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 
 from rostra.runtime.tls.ca_proof import HELLO_FIELD, proof_problem
-from rostra.runtime.tls.contexts import HttpsFiles, peer_issuer_key
+from rostra.runtime.tls.https import HttpsFiles
+from rostra.runtime.tls.peer import peer_issuer_key
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.state.membership.cluster_ca import has_key

@@ -12,8 +12,8 @@ from msgspec import Struct
 
 from rostra.acl.authorizer import Authorizer
 from rostra.runtime.concurrency.slices import in_slices
-from rostra.runtime.tls.contexts import peer_key_hash
 from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.peer import peer_key_hash
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.arguments import Peer
 from rostra.server.rpc.fanout import call_servers

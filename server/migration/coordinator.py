@@ -6,20 +6,16 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from functools import partial
-from typing import NamedTuple
 
 from rostra.acl.authorizer import EVERYTHING
 from rostra.mesh.entries import KINDS
-from rostra.mesh.fields import Json
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices
-from rostra.runtime.concurrency.tasks import Tasks, shield
 from rostra.runtime.migration.host_policies import RULES
-from rostra.runtime.migration.policy_fence import fenced, unfenced
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.migration.consul import MARKER, Consul, Unavailable, for_each
 from rostra.server.migration.copier import delete_token
+from rostra.server.migration.fence import Fence
 from rostra.server.migration.hosts import Hosts
 from rostra.server.migration.key_import import KeyImport
 from rostra.server.migration.write_behind import WriteBehind
@@ -54,7 +50,6 @@ OBJECTS_EVERY_S = 1.0
 PAUSE_S_MAX = 5.0
 _ACLS = "table:acl"
 _OTHER_OBJECTS = tuple(f"table:{name}" for name in ("intentions", "queries", *KINDS))
-_BUILT_IN = "00000000-0000-0000-0000-00000000000"
 
 
 class Coordinator:
@@ -303,62 +298,6 @@ def _objects_without_copier(tables: Tables) -> list[object]:
     """Return a value that changes with every object, except for nodes and the copier's token."""
     acls = (tables.policies.rows, tables.roles.rows, tables.methods.rows, tables.bindings.rows, tables.tokens.rows)
     return [*({**rows, COPIER_ACCESSOR: None} for rows in acls), *map(tables.table_index, _OTHER_OBJECTS)]
-
-
-class _Policy(NamedTuple):
-    shown: Json
-    fenced: str
-    original: str
-
-
-class Fence:
-    """Applies and lifts the fence on Consul's ACL policies. Both are idempotent, so any leader can finish them."""
-
-    def __init__(self, consul: Consul) -> None:
-        self._consul = consul
-        self._policies: dict[str, _Policy] = {}
-        self._in_flight: set[asyncio.Task[Unavailable | None]] = set()
-        self._tasks = Tasks("migration")
-
-    async def set(self, *, is_fenced: bool) -> None:
-        """Rewrite the policies that are not yet as wanted. Raises Unavailable."""
-        if self._in_flight:  # of a cancelled call, which must not overtake this one
-            await asyncio.wait(self._in_flight)
-        reply = await self._consul.request("GET", "acl/policies?consistent", accepts=(401,))
-        listed = [one for one in (reply.json() if reply.status == 200 else ()) if not one["ID"].startswith(_BUILT_IN)]
-        self._policies = {
-            one["ID"]: known
-            for one in listed
-            if (known := self._policies.get(one["ID"])) and known.shown["ModifyIndex"] == one["ModifyIndex"]
-        }
-        await for_each((one["ID"] for one in listed), partial(self._set_one, is_fenced=is_fenced))
-
-    async def _set_one(self, policy_id: str, *, is_fenced: bool) -> None:
-        if policy_id not in self._policies:
-            shown = await self._consul.get(f"acl/policy/{policy_id}?consistent")
-            try:
-                self._policies[policy_id] = _Policy(shown, fenced(shown["Rules"]), unfenced(shown["Rules"]))
-            except ValueError as error:
-                if is_fenced:
-                    raise Unavailable(f"cannot read the rules of Consul's policy {shown['Name']}: {error}") from None
-                return
-        policy = self._policies[policy_id]
-        rules = policy.fenced if is_fenced else policy.original
-        if rules != policy.shown["Rules"]:
-            writing = self._tasks.start("change a policy", self._write(policy, rules))
-            self._in_flight.add(writing)
-            writing.add_done_callback(self._in_flight.discard)
-            if failure := await shield(writing):
-                raise failure
-
-    async def _write(self, policy: _Policy, rules: str) -> Unavailable | None:
-        body = {name: policy.shown.get(name) for name in ("ID", "Name", "Description", "Datacenters")}
-        try:
-            shown = await self._consul.put(f"acl/policy/{body['ID']}", body | {"Rules": rules})
-        except Unavailable as error:
-            return error
-        self._policies[shown["ID"]] = policy._replace(shown=shown)
-        return None
 
 
 # Deletes the hosts' tokens and their policies when a migration ends. `agent/front/tokens.py` creates them.

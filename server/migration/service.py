@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 import orjson
-from yarl import URL
 
 from rostra.mesh.fields import Json
 from rostra.runtime.clients.client_tls import context_from_pems
@@ -19,17 +18,16 @@ from rostra.runtime.observability.log import RateLimited, get
 from rostra.server.ca.mesh_ca import MeshCa
 from rostra.server.ca.seal_keys import SealKeys
 from rostra.server.migration import mesh_root
-from rostra.server.migration.consul import Consul, Reply, Unavailable
+from rostra.server.migration.consul import Consul
 from rostra.server.migration.coordinator import Coordinator
 from rostra.server.migration.copier import Copier
-from rostra.server.migration.steps import Outcome, Step, bypass_problems
+from rostra.server.migration.status import shortened, status_of
+from rostra.server.migration.steps import Outcome, Step
+from rostra.server.migration.transport import Transport
 from rostra.server.migration.writer import Writer
 from rostra.server.node.server_node import ServerNode
 from rostra.server.settings import ServerSettings
 from rostra.server.state.transfer.migration import (
-    FINAL,
-    FOLLOWING,
-    WRITING_BEHIND,
     BeginMigration,
     MigrationRow,
     current_migration,
@@ -39,7 +37,6 @@ from rostra.server.state.transfer.restore import INDEX_MARGIN
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, NoLeader, RostraError
 from rostra.wire.methods.migration import HOLD_S, ConsulAccess, CopyJob, StepRequest
-from rostra.wire.values.text import first_lines
 
 log = get("migration")
 
@@ -57,9 +54,6 @@ _SURVEY: CopyJob = {
     "attached": (),
     "node_indexes": {},
 }
-SHOWN_MAX = 100
-RESPONSE_BYTES_MAX = 1 << 30
-_PIECE_BYTES = 64 << 10
 _TIMEOUT = aiohttp.ClientTimeout(total=120, sock_connect=1.5, sock_read=5)
 
 
@@ -264,89 +258,3 @@ async def _connected(access: ConsulAccess) -> AsyncIterator[Consul]:
 
 
 # The status of a migration, as the HTTP API shows it.
-
-
-def shortened(lines: list[str]) -> list[str]:
-    return first_lines(list(dict.fromkeys(lines)), SHOWN_MAX)
-
-
-def status_of(coordinator: Coordinator) -> Json:
-    row = coordinator.writer.row
-    hosts = coordinator.hosts
-    problems = [*coordinator.errors.values(), *hosts.silent()]
-    if row.phase != FINAL:
-        problems += [*hosts.problems(), *coordinator.differences(), *bypass_problems(row.bypassed)]
-    if row.phase in (WRITING_BEHIND, FINAL):
-        problems += hosts.not_fronted()
-    lag_s = coordinator.lag_s
-    return {
-        "Phase": row.phase,
-        "Home": "consul" if coordinator.phase.is_consul_home else "rostra",
-        "Consul": row.addresses,
-        "LagSeconds": None if lag_s is None or row.phase == FINAL else round(lag_s, 1),
-        "Keys": len(coordinator.node.tables.kv.rows),
-        "Sessions": len(coordinator.node.tables.sessions.rows),
-        "Hosts": list(hosts.shown()),
-        "HostsLeft": hosts.left(),
-        "ConsulOnlyHosts": hosts.consul_only(),
-        "Problems": shortened(problems),
-        "Bypassed": row.bypassed,
-        "NextStep": "Resolve the problems." if problems else _next_step(coordinator),
-    }
-
-
-def _next_step(coordinator: Coordinator) -> str:
-    phase = coordinator.phase
-    if phase.holds_writes:
-        return "Wait: the home is changing."
-    if phase.phase == FINAL:
-        return "Run `rostra migrate retire` on each host that is left, Consul's servers last."
-    if coordinator.lag_s is None:
-        return "Wait for the first copy."
-    if phase.phase == FOLLOWING:
-        if coordinator.hosts.left():
-            return "Run `rostra migrate front` on each host that is left."
-        return "Run `rostra migrate cut-over`."
-    if any(coordinator.hosts.sidecars_left()):
-        return "Move the remaining sidecars with `rostra migrate sidecar` or `grpc`, or return with `go-back`."
-    return "Run `rostra migrate finalize`, or return with `rostra migrate go-back`."
-
-
-class Transport:
-    """Sends HTTP requests to Consul, and moves to its next address after a failure."""
-
-    def __init__(self, session: aiohttp.ClientSession, access: ConsulAccess) -> None:
-        self._addresses = list(access["addresses"])
-        self._session = session
-
-    async def send(self, method: str, target: str, body: bytes | None) -> Reply:
-        """Send a request. Only a GET is repeated at the other addresses. Raises Unavailable."""
-        if self._session.closed:
-            raise Unavailable("the addresses of Consul have been replaced, or the migration has ended")
-        for address in self._addresses[: None if method == "GET" else 1]:
-            try:
-                reply = await self._send_to(address, method, target, body)
-            except (aiohttp.ClientError, OSError, ValueError) as error:
-                problem = f"cannot reach Consul at {address}: {str(error) or 'no response in time'}"
-                self._try_last(address)
-                continue
-            except asyncio.CancelledError:  # a hold ran out of time, and its undoing must not wait for this address
-                self._try_last(address)
-                raise
-            if reply.status >= 500:
-                self._try_last(address)
-            return reply
-        raise Unavailable(problem)
-
-    def _try_last(self, address: str) -> None:
-        self._addresses.sort(key=lambda one: one == address)
-
-    async def _send_to(self, address: str, method: str, target: str, body: bytes | None) -> Reply:
-        url = URL(address + target, encoded=True)
-        async with self._session.request(method, url, data=body, allow_redirects=False) as response:
-            pieces = []
-            async for piece in response.content.iter_chunked(_PIECE_BYTES):
-                if response.content.total_bytes > RESPONSE_BYTES_MAX:
-                    raise ValueError(f"the response exceeds {RESPONSE_BYTES_MAX >> 20} MiB")
-                pieces.append(piece)
-            return Reply(response.status, int(response.headers.get("X-Consul-Index", 0)), pieces)

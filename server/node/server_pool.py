@@ -17,7 +17,8 @@ from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.tasks import retry
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import get
-from rostra.runtime.tls.contexts import explain, peer_key_hash
+from rostra.runtime.tls.handshakes import explain
+from rostra.runtime.tls.peer import peer_key_hash
 from rostra.server.raft.configuration import Member
 from rostra.server.state.engine.rows import MemberRow
 from rostra.wire.conventions.clones import OWN_PART, REMEDY, SHOWN_S, problem_in

@@ -30,20 +30,16 @@ from rostra.runtime.network.accept import accept
 from rostra.runtime.network.networks import OUTSIDE, OUTSIDE_WAN, Networks
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import RateLimited, get
-from rostra.runtime.tls.contexts import (
+from rostra.runtime.tls.enrolment_ca import LINK_TOKEN_ID
+from rostra.runtime.tls.handshakes import (
     HANDSHAKE_S,
     OF_AGENTS,
     ClosedWithoutData,
     Handshakes,
     begins_with_proxy_header,
     explain,
-    peer_ca_key,
-    peer_join_token,
-    peer_key_hash,
-    peer_node,
-    peer_public_key,
 )
-from rostra.runtime.tls.enrolment_ca import LINK_TOKEN_ID
+from rostra.runtime.tls.peer import peer_ca_key, peer_join_token, peer_key_hash, peer_node, peer_public_key
 from rostra.server.node.forwarding import Spawn
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.agent_sessions import Agents

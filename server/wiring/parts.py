@@ -2,13 +2,10 @@
 
 import asyncio
 import os
-from collections.abc import Callable
 from functools import partial
 
 from rostra.runtime.observability import log as logging
 from rostra.runtime.storage.data_files import RECOVERED
-from rostra.runtime.tls.contexts import peer_key_hash
-from rostra.runtime.tls.node_role import server_key_hash
 from rostra.server.ca.cluster_ca_rotation import ClusterCa
 from rostra.server.ca.initialize import found
 from rostra.server.ca.mesh_ca import MeshCa
@@ -27,11 +24,9 @@ from rostra.server.leader.session_expiry import SessionExpiry
 from rostra.server.leader.slow_leader import SlowLeader
 from rostra.server.leader.startup import Startup
 from rostra.server.members.autopilot import Autopilot
-from rostra.server.members.bootstrap_protocol import JOIN
 from rostra.server.members.clock_monitor import TELLS_TIME, ClockMonitor
 from rostra.server.members.enrolment import Enrolment
 from rostra.server.members.policy_agreement import PolicyAgreement
-from rostra.server.members.rediscovery import Rediscovery
 from rostra.server.members.roster import Roster
 from rostra.server.methods.acl import Acls, reset_index
 from rostra.server.methods.audit import Audit
@@ -41,25 +36,18 @@ from rostra.server.methods.migration import Migrations
 from rostra.server.methods.token_secrets import TokenSecrets
 from rostra.server.node.authorizers import AclSettings, TokenAuthorizers
 from rostra.server.node.server_node import ServerNode
-from rostra.server.node.server_pool import Peers, dial
-from rostra.server.raft.configuration import Members
-from rostra.server.raft.log import RaftLog
+from rostra.server.node.server_pool import Peers
 from rostra.server.rpc.agent_sessions import Agents
 from rostra.server.rpc.shared_barrier import SharedBarrier
 from rostra.server.state.store import Store
 from rostra.server.timeline.archive import Archive
 from rostra.server.timeline.recorder import Recorder
+from rostra.server.wiring.candidates import Candidates
 from rostra.server.wiring.host import Host
 from rostra.server.wiring.lifetime import EXIT_DAMAGED, Lifetime
+from rostra.server.wiring.server_list import ServerList
 from rostra.wire.feature_level import Hold
-from rostra.wire.methods.status import ListedServer
-from rostra.wire.rpc import RpcClient, hello
-from rostra.wire.values.address import split_host_port
 
-#: The number of discovered server addresses that are kept, besides the configured ones.
-FOUND_MAX = 32
-#: The upper limit on dialling another server for a bootstrap request. Callers time out sooner.
-GREETING_S = 30.0
 log = logging.get("server")
 
 
@@ -259,117 +247,3 @@ class Parts:
             wall_ms=lambda: node.trusted_clock.read().earliest_ms,
         )
         return Recorder(node, archive, self.peers.clients)
-
-
-class Candidates:
-    """The configured and the discovered addresses. `about` returns the fields of this server's hello."""
-
-    def __init__(self, host: Host, about: Callable[[], dict[str, object]]) -> None:
-        self._host = host
-        self._about = about
-        self._found: list[str] = []  # discovered through the join addresses, newest first
-        self.rediscovery: Rediscovery | None = None
-
-    def learn(self, addresses: list[str]) -> bool:
-        """Record discovered server addresses. Return whether discovery should continue, because servers are still
-        missing.
-        """
-        self._found = list(dict.fromkeys([*addresses, *self._found]))[:FOUND_MAX]
-        return self.rediscovery is None or self.rediscovery.misses_others()
-
-    def addresses(self) -> list[str]:
-        return [*self._host.settings.candidates, *self._found]
-
-    async def call(self, address: str, kind: str, args: dict[str, object]) -> tuple[dict[str, object], str]:
-        """Send a bootstrap request. Return the reply, and the key hash of the server that sent it."""
-        host, port = split_host_port(address)
-        asks_for_admission = kind == JOIN and self._host.bootstrap.committed is None
-        s = self._host.settings
-        identity = self._host.identity
-        proof = {} if identity.is_enrolled else await identity.ca_proof(s.cert_file, s.key_file)
-        connection, answer, key_hash = await dial(
-            host,
-            int(port),
-            self._host.identity.client_context(),
-            hello("bootstrap", **self._about(), **proof),
-            key_hash=None,
-            timeout_s=GREETING_S,
-            key_of=server_key_hash if asks_for_admission else peer_key_hash,
-        )
-        try:
-            client = RpcClient(connection, answer)
-            connection.on_frame = client.on_frame
-            connection.on_lost = client.on_lost
-            return await client.call(kind, args), key_hash
-        finally:
-            connection.close()
-
-
-class ServerList:
-    """The servers of the cluster: those in the Raft configuration, and those that another server has introduced.
-
-    Tracks which keys belong to servers, and keeps the connections to the other servers in line with that.
-    """
-
-    def __init__(self, host: Host, lifetime: Lifetime, peers: Peers) -> None:
-        self._host = host
-        self._lifetime = lifetime
-        self._peers = peers
-        self._raft: RaftLog | None = None
-        self.members: Members = ()
-        #: The node IDs of the members and of the introduced servers, by key hash.
-        self.ids: dict[str, str] = {}
-        self.introduced_ids: dict[str, str] = {}
-        self.on_change: list[Callable[[], None]] = []
-
-    def attach(self, raft: RaftLog) -> None:
-        """Connect to the other servers, now that the Raft log has started."""
-        self._raft = raft
-        self._follow_servers()
-
-    def members_changed(self, members: Members) -> None:
-        """Update the connections to other servers after the Raft configuration has changed."""
-        if self._lifetime.tasks.stopped:
-            return
-        me = self._host.identity.node_id
-        if any(m.id == me for m in self.members) and not any(m.id == me for m in members):
-            log.warn("this server was removed from the cluster; it keeps its data and is now inactive")
-        self.members = members
-        self._follow_servers()
-
-    def introduce(self, members: Members) -> None:
-        """Accept Raft messages from `members`, which another server has reported as the cluster's current servers.
-
-        This does not change the Raft configuration, which comes only from the Raft log. It is needed because this
-        server's log may be too old to list the current leader.
-        """
-        for member in members:
-            self._peers.hear_say(member.id, member.host, member.port)
-        if self._raft is not None:
-            self._raft.introduce(members)  # calls `members_changed`
-
-    def _follow_servers(self) -> None:
-        ids = {m.id for m in self.members}
-        keys = {m.key_hash for m in self.members}
-        heard = self._raft.accepted_peers if self._raft is not None else ()
-        introduced = [m for m in heard if m.id not in ids and m.key_hash not in keys]
-        servers = (*self.members, *introduced)
-        self.ids.clear()
-        self.ids.update({m.key_hash: m.id for m in self.members})
-        # Introduced servers may only exchange Raft messages, without a vote. No other protocol treats them as servers.
-        self.introduced_ids.clear()
-        self.introduced_ids.update({m.key_hash: m.id for m in introduced})
-        if self._raft is not None:
-            self._peers.follow(servers)
-        for notify in self.on_change:
-            notify()
-
-    def others(self) -> dict[str, str]:
-        """Return the names of the other members, by their IDs."""
-        return {m.id: m.name for m in self.members if m.id != self._host.identity.node_id}
-
-    def listed(self) -> list[ListedServer]:
-        return [
-            ListedServer(id=m.id, name=m.name, host=m.host, port=m.port, key_hash=m.key_hash, suffrage=m.suffrage)
-            for m in self.members
-        ]

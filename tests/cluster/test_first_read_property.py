@@ -25,8 +25,9 @@ from rostra.agent.http.server.app import HttpServer
 from rostra.agent.offline.state import OfflineState
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
-from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity
+from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.sync_plan import NodeIdentity
 from rostra.agent.routes import all_routes
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.wire.errors import RostraError

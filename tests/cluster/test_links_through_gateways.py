@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rostra.runtime.tls.contexts import Handshakes
+from rostra.runtime.tls.handshakes import Handshakes
 from rostra.runtime.tls.link_token import parse_link_token
 from rostra.server.federation.link import dialer, handshake
 from rostra.server.federation.link.site_card import link_fields

@@ -22,7 +22,7 @@ from rostra.server.rpc.arguments import Peer
 from rostra.server.state.key_value.kv import SetKey
 from rostra.server.state.membership.cluster import CLUSTER_CA_KEY, BindNode
 from rostra.server.state.membership.operator import SetAutopilot
-from rostra.server.wiring.parts import FOUND_MAX
+from rostra.server.wiring.candidates import FOUND_MAX
 from rostra.server.wiring.server import Server
 from rostra.wire.caller import Caller
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, NotFound, RostraError

@@ -7,9 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity
+from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.own_node import deregister, fail_check, read_table
+from rostra.agent.registration.sync_plan import NodeIdentity
 from rostra.agent.wiring.departure import Departure
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.discovery.health_guard import SetGuard

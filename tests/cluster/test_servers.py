@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rostra.runtime.tls.contexts import Handshakes
+from rostra.runtime.tls.handshakes import Handshakes
 from rostra.server.node.server_node import ServerNode
 from rostra.server.rpc.method import MethodHandler
 from rostra.server.state.discovery.catalog import Deregister, Register

@@ -8,7 +8,7 @@ from cryptography import x509
 
 from rostra.acl.identity import ServiceIdentity
 from rostra.runtime.observability import conditions
-from rostra.runtime.tls.contexts import create_csr
+from rostra.runtime.tls.csr import create_csr
 from rostra.runtime.tls.identity import is_of_newer_ca
 from rostra.runtime.tls.validity import validity_of
 from rostra.server.ca import issue, mesh_ca, rotation

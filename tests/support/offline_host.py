@@ -14,8 +14,9 @@ from rostra.agent.offline.state import OfflineState
 from rostra.agent.offline.state_file import Owner
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
-from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity
+from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.sync_plan import NodeIdentity
 from rostra.agent.settings.table import Config
 from rostra.agent.views.dns_source import CatalogSource
 from rostra.runtime.clocks.wall_clock import WallClock

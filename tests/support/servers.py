@@ -13,7 +13,8 @@ from typing import Any
 from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.runtime.concurrency.tasks import Tasks
-from rostra.runtime.tls.contexts import client_context, peer_key_hash
+from rostra.runtime.tls.contexts import client_context
+from rostra.runtime.tls.peer import peer_key_hash
 from rostra.server.settings import ServerSettings
 from rostra.server.wiring.server import Server
 from rostra.wire.errors import Conflict, NotFound, Timeout

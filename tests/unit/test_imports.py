@@ -107,8 +107,8 @@ COMPOSITION = {
 #: Libraries, and the parts that may import them; any other may be imported anywhere outside of the pure parts. One
 #: module makes loggers, and the rest asks it. The proxy has a small one of its own, which needs neither library.
 LIBRARIES = {
-    "aiohttp": ("agent.front", "agent.telemetry.outbox", "runtime.clients.http_client", "server.migration.service"),
-    "yarl": ("agent.front", "runtime.clients.http_client", "server.migration.service"),
+    "aiohttp": ("agent.front", "agent.telemetry.outbox", "runtime.clients.http_client", "server.migration"),
+    "yarl": ("agent.front", "runtime.clients.http_client", "server.migration"),
     "dnslib": ("agent.front", "dns"),
     "azure": ("agent.cluster.clouds",),
     "boto3": ("agent.cluster.clouds",),
@@ -117,7 +117,7 @@ LIBRARIES = {
     "grpclib": (
         "agent.envoy.ads",
         "agent.envoy.monitoring.grpc_authorization",
-        "cli.commands.service_mesh.mesh_probes",
+        "cli.commands.service_mesh.probe_http2",
     ),
     "lark": ("runtime.parsing.filter",),
     "logging": ("runtime.observability.log",),

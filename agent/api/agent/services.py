@@ -17,7 +17,6 @@ import orjson
 
 from rostra.acl.authorizer import DENIED
 from rostra.agent.api import no_dc_route
-from rostra.agent.api.config_entry import as_header
 from rostra.agent.api.site_warnings import site_warnings
 from rostra.agent.checks.check import CRITICAL, MAINTENANCE, PASSING, WARNING, aggregate
 from rostra.agent.cluster.interface import Key, Row
@@ -35,6 +34,7 @@ from rostra.agent.http.parameters import add_warning, definition_in, parameters,
 from rostra.agent.http.reading.read_headers import acl_filtered_header, anonymous
 from rostra.agent.http.reading.read_options import blocking_wait_s, compile_filter
 from rostra.agent.http.routing import JSON_TYPE, Handler, Request, Response, dump_json, json_response
+from rostra.agent.http.warnings import as_header
 from rostra.agent.proxycfg.upstreams import upstreams_of, with_defaults
 from rostra.agent.proxycfg.watch_set import WatchSet
 from rostra.agent.registration import following

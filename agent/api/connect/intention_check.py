@@ -4,8 +4,8 @@ import asyncio
 
 from rostra.acl.intention_marks import LOCAL_DENY, is_local_deny, split_source
 from rostra.acl.permission import HttpRequest
-from rostra.agent.api.config_entry import entry_in
 from rostra.agent.api.connect.source_sites import origin_of
+from rostra.agent.api.entries.validation import check_write
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import parameters
@@ -70,7 +70,7 @@ async def local_denies(request: Request, query: Intentions | IntentionsFor) -> d
 
 
 async def _draft(request: Request) -> Json:
-    entry, faults = await entry_in(request, request.json_object())
+    entry, faults = await check_write(request, request.json_object())
     if faults or entry["Kind"] != INTENTIONS:
         raise BadRequest(lines(faults) or f"the body has to be an entry of the kind {INTENTIONS}")
     return entry

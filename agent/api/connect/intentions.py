@@ -1,10 +1,9 @@
-"""`/v1/connect/` and `/v1/agent/connect/ca/roots`: the mesh CA's roots, and intentions.
+"""`/v1/connect/intentions`: read, write, match and check intentions.
 
 An intention is identified by (source, destination); IDs exist only for Consul's older clients. Precedence is
 implemented in `acl.intention`. A source at a linked site is written `peer:NAME/service`. Its intentions have no IDs.
 """
 
-import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -14,9 +13,10 @@ from msgspec.structs import replace
 from rostra.acl.intention import ANY, Origin, applies, decide
 from rostra.acl.intention_marks import is_local_deny, qualified, split_source, without_namespace
 from rostra.acl.permission import HttpIntention
-from rostra.agent.api.config_entry import as_header, decoded_in, errors_of_write, stored_entry, warnings_header
 from rostra.agent.api.connect.source_sites import decide_for_site, linked_sites
 from rostra.agent.api.copied import is_copy, new_id
+from rostra.agent.api.entries.validation import decoded_in, errors_of_write, stored_entry
+from rostra.agent.api.entries.warnings import warnings_header
 from rostra.agent.cluster.caching.row_set import Rendering
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.context import Agent
@@ -31,113 +31,19 @@ from rostra.agent.http.reading.read_headers import age_headers
 from rostra.agent.http.reading.read_options import read_options
 from rostra.agent.http.revocations import SOME_ACCESS
 from rostra.agent.http.routing import Request, Response, Route, dump_json, json_response
-from rostra.agent.views.api_json import Shape, as_array, as_object, intention_json, root_json
+from rostra.agent.http.warnings import as_header
+from rostra.agent.views.api_json import Shape, as_array, as_object, intention_json
 from rostra.agent.views.filter_fields import INTENTION_FIELDS
 from rostra.mesh.entries import INTENTIONS, decode
 from rostra.mesh.fields import Json, Table
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.lint import listed_names, padded, unnameable
 from rostra.runtime.concurrency.slices import each_in_slices, sorted_in_slices
-from rostra.server.state.engine.rows import IntentionRow, RootRow, read_row
-from rostra.server.state.mesh.ca import CaConfig, Roots
+from rostra.server.state.engine.rows import IntentionRow, read_row
 from rostra.server.state.mesh.intention import DeleteIntention, Intentions, IntentionsFor, SetIntention
 from rostra.server.state.mesh.peer_intention import DeletePeerIntention, SetPeerIntention
 from rostra.wire.errors import BadRequest, Conflict
 from rostra.wire.reasons import Reason
-
-_HOUR_S = 3600
-_CERT = RootRow._fields.index("cert_pem")
-_INTERMEDIATES = RootRow._fields.index("intermediates_pem")
-
-# -- certificates ------------------------------------------------------------------------------------------------------
-
-
-def _show_root(key: Key, row: Row) -> dict[str, object]:
-    return {"ActiveRootID": row[1], "TrustDomain": row[0]} if key == "" else root_json(row)
-
-
-async def _join_roots(parts: list[bytes]) -> bytes:
-    if not parts:
-        return b'{"ActiveRootID":"","TrustDomain":"","Roots":[]}'
-    return parts[0][:-1] + b',"Roots":' + await as_array(parts[1:]) + b"}"
-
-
-_ROOT = Shape(_show_root, join=_join_roots)
-_ROOT_PEM = Shape(
-    lambda key, row: "" if key == "" else "".join((row[_CERT], *row[_INTERMEDIATES])),
-    dump=lambda key, shown: shown.encode(),
-    join=b"".join,
-)
-
-
-async def roots(request: Request, agent: Agent) -> Response:
-    """Returns the mesh CA certificates that proxies trust. With `?pem`, it returns them as one PEM chain."""
-    if request.query.flag("pem"):
-        return await request.reads.answer(
-            Roots(), _ROOT_PEM.all, headers={"Content-Type": "application/pem-certificate-chain"}
-        )
-    return await _answer_roots(request)
-
-
-async def agent_roots(request: Request, agent: Agent) -> Response:
-    """Returns the mesh CA's roots from this agent's cache, so that polling proxies put no load on the servers."""
-    request.reads.serve_from_cache()
-    return await _answer_roots(request)
-
-
-async def _answer_roots(request: Request) -> Response:
-    """Respond with the CA roots.
-
-    Each root's `DaysRemaining` is counted from the start of the next hour instead of from now. The value is therefore
-    never too high, and the encoded response can be reused until that hour starts.
-    """
-    hour = int(time.time()) // _HOUR_S + 1
-
-    def encode(key: Key, row: Row) -> bytes:
-        shown = _show_root(key, row)
-        if key != "":
-            shown["DaysRemaining"] = max(0, (read_row(RootRow, row).not_after_ms // (1000 * _HOUR_S) - hour) // 24)
-        return dump_json(shown)
-
-    def with_days(plain: Rendering) -> Rendering:
-        return Rendering(None, (plain.key, hour), encode, plain.join)
-
-    request.reads.untracked()  # the time
-    return await request.reads.answer(Roots(), _ROOT.all, adapt=with_days)
-
-
-_CONFIG_DEFAULTS: dict[str, object] = {
-    "LeafCertTTL": "72h",
-    "IntermediateCertTTL": "8760h",
-    "RootCertTTL": "87600h",
-    "RotationPeriod": "2160h",
-}
-
-
-def _show_config(key: Key, row: Row) -> dict[str, object]:
-    config, index = row
-    given = dict(config)
-    provider = given.pop("Provider", None) or given.pop("provider", None) or "consul"
-    given = given.pop("Config", None) or given
-    return {
-        "Provider": provider,
-        "Config": {**_CONFIG_DEFAULTS, **given},
-        "State": None,
-        "ForceWithoutCrossSigning": False,
-        "CreateIndex": 1,  # the defaults are as old as the cluster
-        "ModifyIndex": index,
-    }
-
-
-_CONFIG = Shape(_show_config, join=lambda parts: parts[0] if parts else dump_json(_show_config("", ({}, 1)))).all
-
-
-async def ca_configuration(request: Request, agent: Agent) -> Response:
-    """Returns the configuration of the mesh CA. With `consul_api = "1.22"`, it needs `operator:write`."""
-    return await request.reads.answer(CaConfig(), _CONFIG)
-
-
-# -- intentions --------------------------------------------------------------------------------------------------------
 
 
 def _peer(key: Key) -> str:
@@ -561,9 +467,6 @@ async def _rows(request: Request, agent: Agent, query: Intentions) -> list[Inten
 
 _PAIR = "source destination"
 ROUTES = (
-    Route("GET", "/v1/connect/ca/roots", roots, at_servers, query=read_parameters("pem")),
-    Route("GET", "/v1/agent/connect/ca/roots", agent_roots, at_servers, query=read_parameters()),
-    Route("GET", "/v1/connect/ca/configuration", ca_configuration, at_servers, query=read_parameters()),
     Route("GET", "/v1/connect/intentions", list_intentions, at_servers, query=read_parameters("filter")),
     Route("POST", "/v1/connect/intentions", create, at_servers, query=parameters()),
     Route(

@@ -1,6 +1,6 @@
 """Refuse a deny that is no intention, if one of its names evidently matches no service."""
 
-from rostra.agent.api.config_entry import service_names
+from rostra.agent.api.entries.validation import service_names
 from rostra.agent.http.routing import Request
 from rostra.mesh.ineffective import odd_name
 from rostra.wire.errors import BadRequest

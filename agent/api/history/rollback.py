@@ -7,7 +7,7 @@ conditional on the object's ModifyIndex, which is read before the history, so it
 from msgspec.structs import replace
 
 from rostra.acl.intention_marks import split_source
-from rostra.agent.api.config_entry import errors_of_write
+from rostra.agent.api.entries.validation import errors_of_write
 from rostra.agent.api.history.objects import ObjectHistory, intentions_entry, read_history
 from rostra.agent.context import Agent
 from rostra.agent.http.revocations import SOME_ACCESS

@@ -49,7 +49,7 @@ from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability.log import RateLimited, get
 from rostra.runtime.observability.metrics import Metrics
-from rostra.runtime.tls.contexts import explain
+from rostra.runtime.tls.handshakes import explain
 from rostra.server.state.engine.protocols import Query
 from rostra.server.state.engine.rows import WireRow
 from rostra.server.state.required_level import NEEDS, OWN_SERVER_COMMANDS

@@ -30,9 +30,10 @@ from rostra.runtime.network.networks import OUTSIDE, Networks
 from rostra.runtime.network.targets import ANYWHERE
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as _log
-from rostra.runtime.tls.contexts import ClosedWithoutData, Handshakes, explain, peer_key_hash
+from rostra.runtime.tls.handshakes import ClosedWithoutData, Handshakes, explain
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.liveness_proof import NONCE_BYTES, PROBE_S, PROOF_BYTES_MAX, Prover
+from rostra.runtime.tls.peer import peer_key_hash
 from rostra.wire.conventions.clones import PART, REMEDY, SHOWN_S, describe_clone
 from rostra.wire.errors import BadRequest, Denied, NoLeader, RostraError
 from rostra.wire.methods.members import PROBE_PROOF, PROBE_REQUESTS

@@ -23,9 +23,10 @@ from rostra.agent.cluster.membership.join import parse_address, resolve_host
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.storage.files import write_durably
 from rostra.runtime.storage.stored_policy import write_policy
-from rostra.runtime.tls.contexts import explain, peer_key_hash
+from rostra.runtime.tls.handshakes import explain
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.join_token import JoinToken
+from rostra.runtime.tls.peer import peer_key_hash
 from rostra.runtime.tls.server_proof import is_server_proof
 from rostra.wire.conventions.access_policy import OPEN, AccessPolicy
 from rostra.wire.errors import BadRequest, Denied, NoLeader, Timeout

@@ -16,7 +16,7 @@ from rostra.agent.settings.table import Config
 from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.tasks import wait_at_most
 from rostra.runtime.observability import log as logging
-from rostra.runtime.tls.contexts import explain
+from rostra.runtime.tls.handshakes import explain
 from rostra.server.state.engine.rows import read_row
 from rostra.server.state.federation.link import ACCEPTED, ACTIVE, LinkRow, Links
 from rostra.wire.caller import ANONYMOUS, Caller

@@ -1,11 +1,10 @@
-"""`rostra operator`: Raft peers, autopilot, the health guard, feature levels, node keys and usage."""
+"""`rostra operator`: Raft peers, autopilot, feature levels and usage, and the list of all its subcommands."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 
 from rostra.cli.api import ApiError, path
 from rostra.cli.command import FORMAT, Call, Command, Flag
-from rostra.cli.commands.cluster import cluster_ca
+from rostra.cli.commands.cluster import cluster_ca, health_guard, node_keys
 from rostra.cli.errors import Failed, failing
 from rostra.cli.output import columns, joined, note, say
 from rostra.wire.values.shell import shell_words
@@ -20,8 +19,6 @@ _TRANSFER = path("operator", "raft", "transfer-leader")
 _AUTOPILOT = path("operator", "autopilot", "configuration")
 _STATE = path("operator", "autopilot", "state")
 _FEATURES = path("operator", "features")
-_GUARD = path("operator", "guard")
-_GUARD_IS_OFF = "The health guard is off. To enable it, run `rostra operator guard set-config -percent=50`."
 
 # -- raft --------------------------------------------------------------------------------------------------------------
 
@@ -223,52 +220,6 @@ _OF_SERVER = (
 )
 
 
-# -- health guard ------------------------------------------------------------------------------------------------------
-
-
-def _guard_status(call: Call) -> None:
-    """Show the health guard, which keeps failing instances in discovery when too many of a service fail at once."""
-    with failing("Error reading the health guard"):
-        found = call.client.get(_GUARD)
-    if call.print_if_json(found):
-        return
-    if found["Percent"] == 100:
-        say(_GUARD_IS_OFF)
-    else:
-        share = f"{found['Percent']}% of a service's instances (but at least {found['AtLeast']})"
-        say(f"Failing health checks may remove up to {share} within {found['Window']}.")
-    if not found["Held"]:
-        say("No instance is held.")
-        return
-    rows = sorted([one["Service"], one["Node"], one["ServiceID"]] for one in found["Held"])
-    say(columns([["Held", "Node", "Service ID"], *rows]))
-    note(
-        "These instances are failing, but clients still receive them. Remove them now with `rostra"
-        " operator guard release [SERVICE]`."
-    )
-
-
-def _release_guard(call: Call) -> None:
-    with failing("Error releasing the guard"):
-        answer = call.client.put(path("operator", "guard", "release"), None, {"service": next(iter(call.args), None)})
-    released = call.client.decoded(answer)["Released"]
-    say(f"Instances taken out: {released}" if released else "No instance was held.")
-
-
-def _set_guard(call: Call) -> None:
-    window = None if call["window"] is None else f"{call['window'] * 1000:.0f}ms"
-    given = {"Percent": call["percent"], "AtLeast": call["at-least"], "Window": window}
-    if all(value is None for value in given.values()):
-        raise Failed("Nothing to change: give -percent, -at-least or -window")
-    with failing("Error setting the guard"):
-        call.client.put(_GUARD, given)
-    say("Configuration updated!")
-    if call["percent"] is None:
-        with suppress(Failed):  # the write has succeeded
-            if call.client.get(_GUARD)["Percent"] == 100:
-                note(_GUARD_IS_OFF)
-
-
 # -- features ----------------------------------------------------------------------------------------------------------
 
 
@@ -285,82 +236,6 @@ def _list_features(call: Call) -> None:
     if held := [f"{row['Node']} ({row['MaxLevel']})" for row in found.get("Servers", ()) if row.get("MaxLevel")]:
         note(f"It is held by max_feature_level on {', '.join(held)}.")
         note("To finish the upgrade, remove the setting on every node, and restart them one at a time.")
-
-
-# -- node keys ---------------------------------------------------------------------------------------------------------
-
-_TOKEN_HEADINGS = {
-    "deleted": "Deleted tokens:",
-    "blocked": "Tokens blocked in this datacenter. Delete them at the primary with `rostra acl token delete -id=ID`:",
-    "valid": "Tokens that stay valid. If the host had them, delete them with `rostra acl token delete -id=ID`:",
-}
-
-
-def _revoke(call: Call) -> None:
-    if not call.args:
-        raise Failed("Missing NODE argument: rostra operator node revoke NODE")
-    name = call.args[0]
-    with failing("Error revoking the node"):
-        if call["previous"]:
-            reply = call.client.put(path("operator", "node", name, "revoke-previous"))
-        else:
-            reply = call.client.put(path("operator", "node", name, "revoke"), query={"report": "true"})
-        report = call.client.decoded(reply)
-    if not report["KeyRevoked"]:
-        say(f"{name} is not a member, and no key is left to revoke: it was revoked before, or removed long ago.")
-    elif name in report["SparedNodes"]:
-        say(f"The previous node named {name} is disconnected, and its key is revoked.")
-    else:
-        say(f"{name} is disconnected, and its key is revoked.")
-    say(*_revocation_details(name, report))
-    note("The host's mesh certificates stay valid until they expire. Delete any other token that you gave it.")
-
-
-def _revocation_details(name: str, report: Mapping[str, Any]) -> Iterator[str]:
-    if report["Resumed"]:
-        yield "An earlier attempt had revoked the key. Tokens that it deleted are not listed again."
-    for other in report["RemovedMembers"]:
-        if other != name:
-            yield f"Removed {other} too, which had the same key."
-    for other in report["SparedNodes"]:
-        yield f"{other} is not revoked: it has {'' if other == name else f'had the name {name} with '}another key."
-    for outcome, heading in _TOKEN_HEADINGS.items():
-        if tokens := [token for token in report["Tokens"] if token["Outcome"] == outcome]:
-            yield heading
-            yield from map(_token_line, tokens)
-    if not report["Tokens"]:
-        yield "No token was deleted."
-    if report["OmittedTokens"]:
-        yield f"{report['OmittedTokens']} more tokens are not listed."
-    for token_id in report["ValidJoinTokens"]:
-        yield f"The host's join token still admits nodes. Revoke it: rostra join-token revoke {shell_words(token_id)}"
-
-
-def _token_line(token: Mapping[str, Any]) -> str:
-    remarks = [token["Reason"]] if token["Reason"] else []
-    if token["UsedBy"]:
-        remarks.append(f"also used by {', '.join(token['UsedBy'])}")
-    line = f"  {token['AccessorID']}  {token['Description'] or '(no description)'}"
-    return f"{line} ({'; '.join(remarks)})" if remarks else line
-
-
-def _list_revoked(call: Call) -> None:
-    with failing("Error listing the revoked keys"):
-        found = call.client.get(path("operator", "revoked-keys"))
-    if not call.print_if_json(found):
-        say(columns([["Node", "At", "Key"], *([one["Node"], one["At"], one["KeyHash"]] for one in found)]))
-
-
-def _restore(call: Call) -> None:
-    if not call.args:
-        raise Failed("Missing KEY argument; `rostra operator node list-revoked` lists the revoked keys")
-    with failing("Error restoring the key"):
-        answer = call.client.put(path("operator", "revoked-key", call.args[0]), method="DELETE")
-    say(
-        "The key is restored: its node may join again."
-        if answer.body.strip() == b"true"
-        else "That key is not revoked."
-    )
 
 
 # -- usage -------------------------------------------------------------------------------------------------------------
@@ -395,48 +270,7 @@ def _say_table(title: str, head: list[str], rows: Sequence[Sequence[object]], sh
 
 COMMANDS = {
     **cluster_ca.COMMANDS,
-    "guard status": Command(
-        "operator guard status [options]",
-        "Show the health guard's limits, and the failing instances that it holds",
-        _guard_status,
-        (FORMAT,),
-        http_flags="server",
-        example="rostra operator guard status",
-    ),
-    "guard release": Command(
-        "operator guard release [SERVICE]",
-        "Remove the failing instances that the health guard holds from query results",
-        _release_guard,
-        http_flags="server",
-        max_args=1,
-        text="With SERVICE, release the instances of that service and its sidecars. Otherwise release all.",
-        example="rostra operator guard release web",
-    ),
-    "guard set-config": Command(
-        "operator guard set-config [options]",
-        "Enable the health guard, or change how many instances a service may lose at once",
-        _set_guard,
-        (
-            Flag(
-                "at-least",
-                "Number of instances that may always be removed, however small the service is. Initially 3.",
-                "whole",
-            ),
-            Flag(
-                "percent",
-                "Percentage of instances that may be removed per window. Initially 100, which disables the guard.",
-                "whole",
-            ),
-            Flag(
-                "window",
-                "How long a removal counts against the limit, and how long an instance is held. Initially 10s.",
-                "duration",
-            ),
-        ),
-        http_flags="server",
-        text="Settings that you omit keep their values.",
-        example="rostra operator guard set-config -percent=30 -window=30s",
-    ),
+    **health_guard.COMMANDS,
     "raft list-peers": Command(
         "operator raft list-peers [options]",
         "List the Raft peers, and the servers that are waiting to be admitted",
@@ -513,39 +347,7 @@ COMMANDS = {
         text="A feature is enabled once every server of the cluster supports it.",
         example="rostra operator feature list",
     ),
-    "node revoke": Command(
-        "operator node revoke [options] NODE",
-        "Disconnect a node immediately, revoke its key and delete its tokens",
-        _revoke,
-        (
-            Flag(
-                "previous",
-                "Revoke only the removed nodes that had this name, not the member that has it now.",
-                "switch",
-            ),
-        ),
-        http_flags="agent",
-        max_args=1,
-        text="Use this for a compromised or stolen host, even after its removal. It lists the tokens that it deletes,"
-        " and those that stay valid. Remove a server first with `rostra operator raft remove-peer`.",
-        example="rostra operator node revoke web-3",
-    ),
-    "node list-revoked": Command(
-        "operator node list-revoked",
-        "List the revoked node keys",
-        _list_revoked,
-        (FORMAT,),
-        http_flags="agent",
-        example="rostra operator node list-revoked",
-    ),
-    "node restore": Command(
-        "operator node restore KEY",
-        "Restore a revoked node key, given by its hash",
-        _restore,
-        http_flags="agent",
-        max_args=1,
-        example='rostra operator node restore "$KEY_HASH"',
-    ),
+    **node_keys.COMMANDS,
     "usage instances": Command(
         "operator usage instances [options]",
         "Count services, service instances and nodes",

@@ -86,9 +86,9 @@ def _proxy_help() -> str:
 
 
 def _proxies(argv: list[str]) -> int:
-    from rostra.agent.proxies import supervisor
+    from rostra.agent import proxies_unit
 
-    return supervisor.main(argv)
+    return proxies_unit.main(argv)
 
 
 def _envoy_commands() -> Mapping[str, Command]:

@@ -11,20 +11,19 @@ import socket
 import ssl
 import struct
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from http.client import HTTPConnection, HTTPException
-from io import BufferedReader
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from rostra.cli.api import Json
+from rostra.cli.commands.service_mesh.probe_http1 import http1_defect
+from rostra.cli.commands.service_mesh.probe_http2 import NotHttp2, exchange
 from rostra.cli.diagnosis import FAIL, OK, SKIP, Result
 from rostra.cli.output import progress
 from rostra.connect_proxy.attempts import ATTEMPTS_MAX, deadline_s
-from rostra.mesh.proxy_limits import HEADERS_MAX, RESPONSE_HEADERS_KB
 from rostra.runtime.clients.client_tls import client_context, describe
 from rostra.wire.values.address import host_port
 from rostra.wire.values.shell import shell_words
@@ -137,10 +136,10 @@ def _defect(at: Listener, request: Request) -> str:
         if request.protocol == "http":
             _send_get(connection, at, request)
             with connection.makefile("rb") as response:
-                return _http1_defect(response)
+                return http1_defect(response)
         try:
             _over_http2(connection, at, request)
-        except _NotHttp2 as error:
+        except NotHttp2 as error:
             return str(error)
     return ""
 
@@ -350,7 +349,7 @@ def _over_http2(connection: socket.socket, at: Listener, request: Request) -> di
         headers |= {"content-type": "application/grpc", "te": "trailers"}
         if headers[":path"].endswith(_GRPC_METHOD):  # a message would make any other method run
             body = _EMPTY_GRPC_MESSAGE
-    return _exchange(connection, headers, body, RESPONSE_S)
+    return exchange(connection, headers, body, RESPONSE_S)
 
 
 def _judge(name: str, found: str, status: int, headers: dict[str, str], request: Request, fix: str) -> Result:
@@ -456,117 +455,3 @@ def _reason(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
         return describe(error)
     return (getattr(error, "strerror", None) or str(error) or type(error).__name__).lower()
-
-
-# -- one HTTP/2 request on an open connection --------------------------------------------------------------------------
-
-
-class _NotHttp2(HTTPException):
-    """The server's reply is not valid HTTP/2. The message says why."""
-
-
-def _exchange(connection: socket.socket, headers: dict[str, str], body: bytes, within_s: float) -> dict[str, str]:
-    """Return the response's headers, and for gRPC its trailers too. Raises OSError or HTTPException."""
-    from h2 import events
-    from h2.connection import H2Connection
-    from h2.exceptions import H2Error
-
-    deadline = time.monotonic() + within_s
-    client = H2Connection()
-    client.initiate_connection()
-    client.send_headers(1, list(headers.items()), end_stream=not body)
-    if body:
-        client.send_data(1, body, end_stream=True)
-    found: dict[str, str] = {}
-    while (left_s := deadline - time.monotonic()) > 0:
-        connection.settimeout(left_s)
-        connection.sendall(client.data_to_send())
-        try:
-            received = client.receive_data(_receive(connection))
-        except H2Error as error:
-            raise _NotHttp2(f"it is not valid HTTP/2 ({type(error).__name__})") from None
-        for event in received:
-            if isinstance(event, events.ResponseReceived | events.TrailersReceived):
-                found |= {name.decode("latin-1"): value.decode("latin-1") for name, value in event.headers}
-                if "grpc-status" in found or not found.get("content-type", "").startswith("application/grpc"):
-                    return found
-            elif isinstance(event, events.DataReceived):
-                client.acknowledge_received_data(event.flow_controlled_length, 1)
-            elif isinstance(event, events.StreamEnded):
-                return found
-            elif isinstance(event, events.StreamReset):
-                raise HTTPException("the stream was reset")
-    raise TimeoutError("timed out")
-
-
-def _receive(connection: socket.socket) -> bytes:
-    data = connection.recv(65536)
-    if not data:
-        raise HTTPException("the connection was closed without a response")
-    if data.startswith(b"HTTP/1."):
-        raise _NotHttp2("it is HTTP/1, but the service's protocol needs HTTP/2")
-    return data
-
-
-# -- what Envoy refuses in an HTTP/1 response --------------------------------------------------------------------------
-
-#: How much of a response's headers is examined.
-LINES_MAX = 2000
-LINE_BYTES_MAX = 1 << 19
-_TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9a-z-]+")
-
-
-def _http1_defect(response: BufferedReader) -> str:
-    """Read a response up to its first chunk size. Return what is wrong with it, or "". Raises OSError.
-
-    Envoy itself reports only `protocol_error`. Header values are not quoted, because they may be secret.
-    """
-    if not b"HTTP/".startswith(response.peek(5)[:5].lstrip()):
-        return "it is not HTTP/1; the application may expect TLS, HTTP/2 or another protocol"
-    lines = (_line(response) for _ in range(LINES_MAX))
-    while first := next(lines, ""):
-        if not (status := re.match(r"HTTP/\d\.\d +([1-9]\d\d)(?: |$)", first)):
-            return "its status line is invalid"
-        headers: defaultdict[str, list[str]] = defaultdict(list)
-        sizes = []
-        while line := next(lines, ""):
-            sizes.append(len(line))
-            if len(sizes) > HEADERS_MAX:
-                return f"it has more than the limit of {HEADERS_MAX:,} headers"
-            if sum(sizes) > RESPONSE_HEADERS_KB << 10:
-                return f"its headers exceed the limit of {RESPONSE_HEADERS_KB} KiB"
-            name, colon, value = line.lower().partition(":")
-            if line[0] in " \t":  # Envoy accepts a folded line
-                continue
-            if not colon:
-                return "a header line has no colon"
-            if not _TOKEN.fullmatch(name):
-                return f"the header name {line[: len(name)][:64]!a} has an invalid character"
-            if re.search(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]", value):
-                return f"the header {name[:64].title()} has a control character"
-            headers[name].append(value.strip())
-        if int(status[1]) >= 200:
-            return _framing(int(status[1]), headers["transfer-encoding"], headers["content-length"], response)
-    return ""
-
-
-def _framing(status: int, encodings: list[str], lengths: list[str], body: BufferedReader) -> str:
-    if len(encodings) > 1:
-        return "the header Transfer-Encoding is repeated"
-    if len(lengths) > 1:
-        return "the header Content-Length is repeated"
-    if encodings and lengths:
-        return "it has both Transfer-Encoding and Content-Length"
-    if encodings not in ([], ["chunked"]):
-        return "its Transfer-Encoding is not `chunked`"
-    if lengths and not re.fullmatch("[0-9]+", lengths[0]):
-        return "its Content-Length is not a number"
-    if status == 204 and (encodings or lengths not in ([], ["0"])):
-        return f"it has the status 204, but also {'Transfer-Encoding' if encodings else 'Content-Length'}"
-    if encodings and status != 304 and not re.fullmatch(r"[0-9a-fA-F]*\s*(;.*)?", _line(body)):
-        return "it has `Transfer-Encoding: chunked`, but its body is not chunked"
-    return ""
-
-
-def _line(response: BufferedReader) -> str:
-    return response.readline(LINE_BYTES_MAX).decode("latin-1").rstrip("\r\n")

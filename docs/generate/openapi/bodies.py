@@ -21,6 +21,7 @@ from docs.generate.openapi.schemas import (
 )
 from rostra.agent.api import config_entry, prepared_query, txn
 from rostra.agent.api.acl import policies, roles, tokens
+from rostra.agent.api.entries import discovery_chain
 from rostra.agent.views import filter_fields
 from rostra.mesh.entries import INTENTIONS, KINDS
 
@@ -95,7 +96,7 @@ def requests(schemas: Schemas) -> dict[str, tuple[str, Json]]:
     """Return the media type and schema of each body that its handler does not read with one table."""
     entry = config_entries(schemas)
     draft = schemas.of_table(KINDS[INTENTIONS].table)
-    overrides = schemas.of_table(config_entry._OVERRIDES, "ChainOverrides")
+    overrides = schemas.of_table(discovery_chain._OVERRIDES, "ChainOverrides")
     changes = schemas.of_table(config_entry._BESIDE_WRITES)["properties"]
     changes = schemas.object("ConfigChanges", {"Write": array_of(entry)}, changes)
     question = schemas.object("PermissionQuestion", each(STRING, "Resource Access Segment"))

@@ -22,8 +22,9 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from rostra.runtime.observability.log import RateLimited, get
-from rostra.runtime.tls.contexts import explain, peer_key_hash
 from rostra.runtime.tls.enrolment_ca import LINK_TOKEN_ID
+from rostra.runtime.tls.handshakes import explain
+from rostra.runtime.tls.peer import peer_key_hash
 from rostra.runtime.tls.secret import SECRETS_MAX, Secret
 from rostra.server.federation.link.site_card import CARD_BYTES_MAX
 from rostra.server.members.enrolment import EnrolmentLimiter

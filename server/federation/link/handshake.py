@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from rostra.runtime.observability.log import RateLimited, get
-from rostra.runtime.tls.contexts import explain
+from rostra.runtime.tls.handshakes import explain
 from rostra.runtime.tls.link_ca import server_name, server_name_in
 from rostra.server.federation.link.channel import Channel, Verb
 from rostra.server.federation.link.ending import UNKNOWN, WITHDRAWN, ending_of

@@ -36,7 +36,7 @@ class Host:
         (directory / "bin").mkdir()
         (directory / "pyvenv.cfg").touch()
         program = directory / "bin/rostra"
-        program.write_text("import sys\nfrom rostra.agent.proxies.supervisor import main\nsys.exit(main(sys.argv[1:]))")
+        program.write_text("import sys\nfrom rostra.agent.proxies_unit import main\nsys.exit(main(sys.argv[1:]))")
         self.install("true")
         data = directory / "data"
         host = new_host()

@@ -4,8 +4,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity
+from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.sync_plan import NodeIdentity
 from rostra.server.state.discovery.catalog import NodeServices
 from rostra.server.state.discovery.health import NodeChecks
 from rostra.server.state.engine.rows import ServiceRow

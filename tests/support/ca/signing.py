@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from rostra.runtime.tls.contexts import create_csr
+from rostra.runtime.tls.csr import create_csr
 from tests.support.servers import Cluster
 from tests.support.waiting import eventually
 

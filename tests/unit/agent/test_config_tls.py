@@ -18,7 +18,7 @@ from rostra.agent.config.tls import GRPC, HTTPS
 from rostra.agent.context import CurrentConfig
 from rostra.agent.listener_tls import ListenerTls
 from rostra.cli.main import main
-from rostra.runtime.tls.contexts import HttpsFiles
+from rostra.runtime.tls.https import HttpsFiles
 
 CERT = "dc1-server-consul-0.pem"
 KEY = "dc1-server-consul-0-key.pem"

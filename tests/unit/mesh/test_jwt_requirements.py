@@ -6,7 +6,7 @@ import pytest
 
 from rostra.mesh.entries import decode, lines
 from rostra.mesh.lint import remarks
-from rostra.mesh.log_format import without_tokens
+from rostra.mesh.log_redaction import without_tokens
 from tests.support.mesh_entries import all_http, by_key, entry, intentions, permission
 
 

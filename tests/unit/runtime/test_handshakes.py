@@ -12,7 +12,7 @@ import time
 import pytest
 import uvloop
 
-from rostra.runtime.tls.contexts import OF_AGENTS, ClosedWithoutData, Handshakes, NotTls
+from rostra.runtime.tls.handshakes import OF_AGENTS, ClosedWithoutData, Handshakes, NotTls
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import Secret
 from rostra.wire.transport.scheduler import get_scheduler
@@ -164,7 +164,7 @@ async def test_oldest_pending_connection_is_evicted_at_the_limit(tmp_path):
 
 
 async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_by_that(tmp_path, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.contexts.GIVE_WAY_S", 600)
+    monkeypatch.setattr("rostra.runtime.tls.handshakes.GIVE_WAY_S", 600)
     a, b = nodes(tmp_path)
     waiting = 0
     waiting_then = []
@@ -196,7 +196,7 @@ async def test_a_handshake_waits_for_connected_peers_and_loses_none_of_its_time_
 
 
 async def test_agent_is_not_admitted_while_connected_agents_wait_beyond_the_usual_limit(tmp_path, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.contexts.GIVE_WAY_S", 1e-6)
+    monkeypatch.setattr("rostra.runtime.tls.handshakes.GIVE_WAY_S", 1e-6)
     a, b = nodes(tmp_path)
     waiting = [None] * 200
     waiting_then = []
@@ -235,7 +235,7 @@ async def test_handshake_that_has_a_slot_does_not_time_out_while_it_yields(tmp_p
         started.append(True)
         return a.server_context()
 
-    monkeypatch.setattr("rostra.runtime.tls.contexts.yield_to_established", yield_until_the_queue_timeout_has_passed)
+    monkeypatch.setattr("rostra.runtime.tls.handshakes.yield_to_established", yield_until_the_queue_timeout_has_passed)
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.sendall(hello_of(b))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rostra.cli.main import main
-from rostra.runtime.tls.contexts import HttpsFiles
+from rostra.runtime.tls.https import HttpsFiles
 
 NOW = datetime.now(UTC)
 

@@ -31,7 +31,7 @@ async def test_schema_accepts_valid_entries_and_rejects_invalid_ones(api):
     ],
 )
 async def test_a_leg_to_a_subset_without_instances_is_warned_of_once(api, monkeypatch, kind, name, fields):
-    monkeypatch.setattr("rostra.agent.api.config_entry._WARNINGS_S", 60)  # a busy machine must not cut them off
+    monkeypatch.setattr("rostra.agent.api.entries.warnings._WARNINGS_S", 60)  # a busy machine must not cut them off
     proxy = {"name": "p", "kind": "connect-proxy", "port": 1, "proxy": {"destination_service_name": "api"}}
     api.servers.apply(Register("n", "10.0.0.1", service=proxy | {"meta": {"version": "v1"}}))
     api.servers.apply(ChangeEntries((all_http(), entry("service-resolver", "api", Subsets=SUBSETS))))
@@ -43,7 +43,7 @@ async def test_a_leg_to_a_subset_without_instances_is_warned_of_once(api, monkey
 
 
 async def test_redirect_or_failover_to_an_empty_local_subset_is_warned_of(api, monkeypatch):
-    monkeypatch.setattr("rostra.agent.api.config_entry._WARNINGS_S", 60)
+    monkeypatch.setattr("rostra.agent.api.entries.warnings._WARNINGS_S", 60)
     api.servers.apply(ChangeEntries((entry("service-resolver", "api", Subsets=SUBSETS),)))
     for fields, count in (
         ({"Redirect": TO_V2}, 1),
@@ -59,7 +59,7 @@ async def test_redirect_or_failover_to_an_empty_local_subset_is_warned_of(api, m
 async def test_allow_list_without_effect_is_warned_of_for_a_datacenter_but_not_a_peer(
     api, monkeypatch, grants, is_warned
 ):
-    monkeypatch.setattr("rostra.agent.api.config_entry._WARNINGS_S", 60)
+    monkeypatch.setattr("rostra.agent.api.entries.warnings._WARNINGS_S", 60)
     api.servers.apply(ChangeEntries((all_http(),)))
     object.__setattr__(api.agent, "proxies", SimpleNamespace(has_envoy=True))
     api.servers.store.tables.links.put("east", LinkRow("east", "active", "id", grants))

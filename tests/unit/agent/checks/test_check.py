@@ -1,5 +1,5 @@
 from rostra.agent.checks.check import Thresholds, aggregate, cap_captured, cap_reported, expired_output
-from rostra.agent.registration.check_runner import alias_result
+from rostra.agent.registration.alias_checks import alias_result
 from rostra.server.state.engine.rows import CheckRow
 
 

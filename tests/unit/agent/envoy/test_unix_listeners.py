@@ -8,7 +8,7 @@ import uvloop
 
 from rostra.agent.envoy.admin import short_path
 from rostra.agent.envoy.supervision import resets
-from rostra.agent.proxies import supervisor
+from rostra.agent.proxies import unit_conditions
 from tests.support.waiting import eventually
 
 
@@ -19,7 +19,9 @@ async def serve_resets(directory):
 
 @pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize(
-    ("module", "serve"), [(resets, serve_resets), (supervisor, supervisor.publish_conditions)], ids=["resets", "unit"]
+    ("module", "serve"),
+    [(resets, serve_resets), (unit_conditions, unit_conditions.publish_conditions)],
+    ids=["resets", "unit"],
 )
 def test_listener_starts_if_another_file_takes_the_descriptor_of_its_alias(tmp_path, monkeypatch, loop, module, serve):
     @contextmanager

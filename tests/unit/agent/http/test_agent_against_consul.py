@@ -11,8 +11,9 @@ from uuid import uuid4
 import pytest
 
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity
+from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.sync_plan import NodeIdentity
 from rostra.wire.errors import NotFound
 from tests.support.api.server import Api, make_api
 from tests.support.consul.comparison import Both, as_in_1_8

@@ -7,7 +7,7 @@ from tests.support.mesh_entries import all_http, intentions, permission
 
 
 async def test_writing_permissions_that_only_allow_warns_under_default_allow(serve, monkeypatch):
-    monkeypatch.setattr("rostra.agent.api.config_entry._WARNINGS_S", 60)  # a busy machine must not cut them off
+    monkeypatch.setattr("rostra.agent.api.entries.warnings._WARNINGS_S", 60)  # a busy machine must not cut them off
     api = await serve(proxies=SimpleNamespace(has_envoy=True))
 
     async def warnings(entry):

@@ -81,7 +81,7 @@ async def test_chain_has_service_meta_and_roots_count_their_days(tmp_path, monke
         await eventually(lambda: roots("agent/connect/ca/roots"))
         for days_left, shown in ((10.5, 10), (2.5, 2), (-3, 0)):
             clock = SimpleNamespace(time=lambda days=days_left: expires - days * 86400)
-            monkeypatch.setattr("rostra.agent.api.connect.intentions.time", clock)
+            monkeypatch.setattr("rostra.agent.api.connect.ca.time", clock)
             for path in 2 * ("connect/ca/roots", "agent/connect/ca/roots"):
                 assert (await roots(path))[0]["DaysRemaining"] == shown
 

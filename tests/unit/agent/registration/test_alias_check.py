@@ -10,7 +10,7 @@ import pytest
 from rostra.agent.checks.check import Result
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.registration.check_runner import follow
+from rostra.agent.registration.alias_checks import follow
 from rostra.server.state.discovery.catalog import Register
 from tests.support.agent.anti_entropy import World, world
 from tests.support.store_servers import StoreServers

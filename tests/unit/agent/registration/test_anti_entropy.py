@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from rostra.agent.registration import anti_entropy
-from rostra.agent.registration.anti_entropy import NodeView, plan, tags_to_adopt
+from rostra.agent.registration.sync_plan import NodeView, plan, tags_to_adopt
 from rostra.runtime.observability import log
 from rostra.runtime.observability.metrics import Metrics
 from rostra.server.state.discovery.catalog import Deregister, NodeServices, Register
@@ -160,6 +160,7 @@ async def test_a_service_that_the_catalog_loses_comes_back_within_a_second() -> 
 async def test_own_write_takes_one_round_and_a_foreign_one_is_repaired(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(anti_entropy, "time", clock)
+    monkeypatch.setattr("rostra.agent.registration.catalog_view.time", clock)
     async with world() as w:
         assert not await w.sync.settled(within_s=30.0)
         watch = w.results.live(NodeChecks("n"))
@@ -185,7 +186,7 @@ async def test_own_write_takes_one_round_and_a_foreign_one_is_repaired(monkeypat
 async def test_registration_and_deregistration_take_one_round_and_one_write_each(
     monkeypatch: pytest.MonkeyPatch, watches_are_first: bool
 ) -> None:
-    monkeypatch.setattr(anti_entropy, "WATCH_LAG_S", 600.0)
+    monkeypatch.setattr("rostra.agent.registration.catalog_view.WATCH_LAG_S", 600.0)
     async with world() as w:
         services, checks = await idle_watches(w)
         rounds = AsyncMock(wraps=w.sync._round)
@@ -215,7 +216,7 @@ async def test_registration_and_deregistration_take_one_round_and_one_write_each
 
 
 async def test_foreign_change_during_a_write_is_repaired_without_a_timer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(anti_entropy, "WATCH_LAG_S", 600.0)
+    monkeypatch.setattr("rostra.agent.registration.catalog_view.WATCH_LAG_S", 600.0)
     async with world() as w:
         services, _ = await idle_watches(w)
         write = w.servers.write
@@ -406,7 +407,7 @@ async def test_settled_waits_for_latest_change() -> None:
 
 @pytest.mark.parametrize("expected_lag_s", [0.0, 60.0])
 async def test_lagging_watch_does_not_revert_writes(monkeypatch: pytest.MonkeyPatch, expected_lag_s: float) -> None:
-    monkeypatch.setattr("rostra.agent.registration.anti_entropy.WATCH_LAG_S", expected_lag_s)
+    monkeypatch.setattr("rostra.agent.registration.catalog_view.WATCH_LAG_S", expected_lag_s)
     async with world() as w:
         assert await w.sync.settled() == ""
         services = w.results.live(NodeServices("n"))
@@ -423,7 +424,7 @@ async def test_lagging_watch_does_not_revert_writes(monkeypatch: pytest.MonkeyPa
 async def test_unreadable_service_is_not_rewritten_and_is_eventually_removed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("rostra.agent.registration.anti_entropy.WATCH_LAG_S", 0.0)
+    monkeypatch.setattr("rostra.agent.registration.catalog_view.WATCH_LAG_S", 0.0)
     async with world() as w:
         w.servers.reader = Only("n")
         assert await w.sync.settled(within_s=60) == ""
@@ -592,7 +593,7 @@ async def test_a_foreign_service_in_another_spelling_of_one_just_removed_is_remo
 async def test_catalog_converges_after_random_changes_without_a_full_round(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr("rostra.agent.registration.anti_entropy.WATCH_LAG_S", 0.01)
+    monkeypatch.setattr("rostra.agent.registration.catalog_view.WATCH_LAG_S", 0.01)
     choose = random.Random(seed).choice
     async with world() as w:
         assert await w.sync.settled(within_s=60) == ""

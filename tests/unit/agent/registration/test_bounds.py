@@ -6,8 +6,8 @@ import pytest
 
 from rostra.agent.definitions.definition import parse_check, parse_service
 from rostra.agent.registration import bounds
-from rostra.agent.registration.anti_entropy import NodeIdentity, NodeView, Step, plan
 from rostra.agent.registration.bounds import in_commands, refuse_reserved, refuse_too_large
+from rostra.agent.registration.sync_plan import NodeIdentity, NodeView, Step, plan
 from rostra.server.state.engine.rows import CheckRow
 from rostra.wire.bounds import ITEMS_MAX, check_arguments
 from rostra.wire.codec import encode_value

@@ -18,8 +18,9 @@ from rostra.agent.proxies.sidecars import Sidecars
 from rostra.agent.proxycfg.leaf import Leaves
 from rostra.agent.proxycfg.snapshots import ProxyConfigs
 from rostra.agent.registration import local as local_module
-from rostra.agent.registration.anti_entropy import AntiEntropy, NodeIdentity
+from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent
+from rostra.agent.registration.sync_plan import NodeIdentity
 from rostra.server.state.discovery.catalog import Deregister, Register
 from rostra.wire.errors import Denied
 from tests.support.entries import apply, encode_entry
@@ -189,7 +190,8 @@ async def lines_run(change, host):
 async def test_work_of_a_change_does_not_grow_with_the_number_of_services(monkeypatch):
     # Real time must not decide which lines run.
     monkeypatch.setattr("rostra.agent.registration.anti_entropy.time", CLOCK)
-    monkeypatch.setattr("rostra.agent.registration.anti_entropy.WATCH_LAG_S", 600.0)
+    monkeypatch.setattr("rostra.agent.registration.catalog_view.time", CLOCK)
+    monkeypatch.setattr("rostra.agent.registration.catalog_view.WATCH_LAG_S", 600.0)
     work = {}
     for count in (FEW, MANY):
         async with host_with(count) as host:

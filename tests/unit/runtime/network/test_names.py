@@ -11,7 +11,7 @@ import pytest
 from rostra.runtime.clients.http_client import Unreachable, fetch
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.network import event_loop, names
-from rostra.runtime.tls.contexts import explain
+from rostra.runtime.tls.handshakes import explain
 from tests.support.resolver import fake_resolver
 
 on_both_loops = pytest.mark.parametrize("use_uvloop", [False, True], ids=["asyncio", "uvloop"])

@@ -12,7 +12,7 @@ from rostra.runtime.clients.client_settings import tls_context
 from rostra.runtime.clients.key_pairs import load_key_pair
 from rostra.runtime.parsing import pem
 from rostra.runtime.parsing.inputs import InputError
-from rostra.runtime.tls.contexts import HttpsFiles
+from rostra.runtime.tls.https import HttpsFiles
 from tests.support.company_ca import authority, deliveries, leaf
 
 ROOT = authority("root")

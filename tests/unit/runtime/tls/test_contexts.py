@@ -16,9 +16,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from rostra.runtime.tls import contexts
+from rostra.runtime.tls import contexts, handshakes
+from rostra.runtime.tls.csr import create_csr
 from rostra.runtime.tls.enrolment_ca import LAPSED_S, pem_to_der
 from rostra.runtime.tls.identity import NodeIdentity
+from rostra.runtime.tls.peer import peer_key_hash, peer_node, public_key_of
 from rostra.runtime.tls.secret import Secret
 from rostra.server.ca.issue import create_cluster_ca, sign_node
 
@@ -57,7 +59,7 @@ async def exchange(server_ssl, client_ssl):
         try:
             o = writer.get_extra_info("ssl_object")
             if not server_side.done():
-                server_side.set_result((contexts.peer_key_hash(o), contexts.peer_node(o), o.version()))
+                server_side.set_result((peer_key_hash(o), peer_node(o), o.version()))
             writer.write(await reader.read(4))
             await writer.drain()
         except Exception as e:
@@ -73,7 +75,7 @@ async def exchange(server_ssl, client_ssl):
         try:
             o = writer.get_extra_info("ssl_object")
             verified = client_ssl.verify_mode != ssl.CERT_NONE
-            seen = (contexts.peer_key_hash(o), contexts.peer_node(o) if verified else None, o.version())
+            seen = (peer_key_hash(o), peer_node(o) if verified else None, o.version())
             writer.write(b"ping")
             if await reader.read(4) != b"ping":
                 raise ConnectionError("refused")
@@ -98,7 +100,7 @@ def test_a_client_without_a_certificate_is_refused(tmp_path, run):
     bare.verify_mode = ssl.CERT_NONE
     with pytest.raises((ssl.SSLError, ConnectionError)) as e:
         run(exchange(contexts.server_context(node(tmp_path, "a")), bare))
-    assert "refused" in str(e.value) or "no client certificate" in contexts.explain(e.value)
+    assert "refused" in str(e.value) or "no client certificate" in handshakes.explain(e.value)
 
 
 def test_another_secret_is_refused_by_both_sides_with_a_hint(tmp_path, run):
@@ -106,22 +108,22 @@ def test_another_secret_is_refused_by_both_sides_with_a_hint(tmp_path, run):
     b = node(tmp_path, "b", [Secret(os.urandom(32))])
     with pytest.raises(ssl.SSLCertVerificationError) as e:
         run(exchange(contexts.server_context(a), contexts.client_context(b)))
-    assert "is `encrypt` the same" in contexts.explain(e.value)
+    assert "is `encrypt` the same" in handshakes.explain(e.value)
     # A client that trusts the server, but is not trusted: it learns at its first read.
     trusting = node(tmp_path, "c", [Secret(os.urandom(32))])
     context = contexts.client_context(trusting)
     newest(context).load_verify_locations(cadata=a.anchors_pem)
     with pytest.raises((ssl.SSLError, ConnectionError)) as refused:
         run(exchange(contexts.server_context(a), context))
-    assert "refused" in str(refused.value) or "does not trust our certificate" in contexts.explain(refused.value)
+    assert "refused" in str(refused.value) or "does not trust our certificate" in handshakes.explain(refused.value)
 
 
 def test_a_peer_that_goes_in_the_handshake_is_explained_in_words():
     for error in (ConnectionResetError(), ConnectionResetError(104, "Connection reset by peer")):
-        assert "is `encrypt` the same" in contexts.explain(error)
-        assert "a scan or a TCP check" in contexts.explain(error)
-    assert contexts.explain(ConnectionResetError("closed after the handshake")) == "closed after the handshake"
-    assert contexts.explain(FileNotFoundError(2, "No such file or directory")) == "no such file or directory"
+        assert "is `encrypt` the same" in handshakes.explain(error)
+        assert "a scan or a TCP check" in handshakes.explain(error)
+    assert handshakes.explain(ConnectionResetError("closed after the handshake")) == "closed after the handshake"
+    assert handshakes.explain(FileNotFoundError(2, "No such file or directory")) == "no such file or directory"
 
 
 def test_a_certificate_of_another_ca_with_the_same_name_is_refused(tmp_path, run):
@@ -137,7 +139,7 @@ def test_long_expired_certificate_is_refused(tmp_path, run):
     b = node(tmp_path, "b")
     now_ms = time.time_ns() // 1_000_000
     ca_cert, ca_key = create_cluster_ca(now_ms - 10_000_000)
-    public = contexts.public_key_of(pem_to_der(b.cert_path.read_text())[0])
+    public = public_key_of(pem_to_der(b.cert_path.read_text())[0])
 
     def certificate(issued_ms, ttl_s):
         about = {"node_id": b.node_id, "name": "b", "role": "client"}
@@ -191,7 +193,7 @@ def test_contexts_follow_certificate_and_anchors_without_being_made_again(tmp_pa
     ca_cert, ca_key = create_cluster_ca(now_ms)
 
     def enrol(identity, *, trust_enrolment):
-        public = contexts.public_key_of(pem_to_der(identity.cert_path.read_text())[0])
+        public = public_key_of(pem_to_der(identity.cert_path.read_text())[0])
         about = {"node_id": identity.node_id, "name": identity.node_name, "role": "server"}
         chain = sign_node(ca_cert, ca_key, public, **about, now_ms=now_ms, serial=9)
         identity.install_certificate(chain, ca_cert, trust_enrolment=trust_enrolment)
@@ -222,7 +224,7 @@ def test_a_greeting_that_has_come_whole_waits_for_no_timer(run, monkeypatch):
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.sendall(b"\x16\x03\x01\x00\x04abcd")
-        run(contexts._first_record(ours))
+        run(handshakes._first_record(ours))
     assert pauses == []
 
 
@@ -237,10 +239,10 @@ def test_the_key_is_cut_out_of_a_certificate_as_the_library_does(make, tmp_path)
     key = ec.generate_private_key(make())
     der = by_hand(key, x509.Name([])).public_bytes(serialization.Encoding.DER)
     spki = key.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
-    assert contexts.public_key_of(der) == spki
+    assert public_key_of(der) == spki
     for cut in range(0, len(der), 3):
         with pytest.raises(ValueError):
-            contexts.public_key_of(der[:cut])
+            public_key_of(der[:cut])
 
 
 def test_a_damaged_certificate_is_an_error_and_nothing_else(tmp_path):
@@ -251,26 +253,26 @@ def test_a_damaged_certificate_is_an_error_and_nothing_else(tmp_path):
         for value in (0, 0x30, 0x7F, 0x80, 0x84, 0xFF):
             broken = bytes(der[:at]) + bytes([value]) + bytes(der[at + 1 :])
             try:
-                contexts.public_key_of(broken)
+                public_key_of(broken)
             except ValueError:
                 pass
 
 
 def test_without_a_certificate_there_is_no_hash():
     with pytest.raises(ValueError):
-        contexts.peer_key_hash(None)
+        peer_key_hash(None)
     with pytest.raises(ValueError):
-        contexts.peer_node(None)
+        peer_node(None)
 
 
 def test_the_key_hash_is_that_of_the_identity(tmp_path):
     a = node(tmp_path, "a")
-    spki = contexts.public_key_of(pem_to_der(a.cert_path.read_text())[0])
+    spki = public_key_of(pem_to_der(a.cert_path.read_text())[0])
     assert hashlib.sha256(spki).hexdigest() == a.key_hash
 
 
 def test_a_request_names_its_identity_and_carries_a_key_that_consul_clients_read():
-    key_pem, csr_pem = contexts.create_csr("spiffe://x.consul/ns/default/dc/dc1/svc/web")
+    key_pem, csr_pem = create_csr("spiffe://x.consul/ns/default/dc/dc1/svc/web")
     assert key_pem.startswith("-----BEGIN EC PRIVATE KEY-----\n")
     assert x509.load_pem_x509_csr(csr_pem.encode()).is_signature_valid
 

@@ -14,7 +14,7 @@ import uvloop
 
 from rostra.agent.config import Config
 from rostra.runtime.tls import listener as tls_port
-from rostra.runtime.tls.contexts import own_https_context
+from rostra.runtime.tls.https import own_https_context
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import Secret
 from rostra.wire.transport.scheduler import get_scheduler
@@ -117,7 +117,7 @@ def test_stalled_handshakes_that_go_on_at_once_are_handled_in_turns(run):
 
 
 def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.contexts.STALLED_MAX", 4)
+    monkeypatch.setattr("rostra.runtime.tls.handshakes.STALLED_MAX", 4)
 
     async def test(port, address, untrusted_clients):
         hello = hello_of(port.node)
@@ -130,7 +130,7 @@ def test_the_oldest_stalled_handshakes_make_room_for_a_client(run, monkeypatch):
 
 
 def test_stalled_handshakes_of_one_address_end_none_of_another(run, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.contexts.STALLED_MAX", 4)
+    monkeypatch.setattr("rostra.runtime.tls.handshakes.STALLED_MAX", 4)
 
     async def test(port, address, untrusted_clients):
         hello = hello_of(port.node)
@@ -146,7 +146,7 @@ def test_stalled_handshakes_of_one_address_end_none_of_another(run, monkeypatch)
 
 
 def test_a_handshake_does_not_wait_for_all_readers_of_a_busy_agent(run, monkeypatch):
-    monkeypatch.setattr("rostra.runtime.tls.contexts.GIVE_WAY_S", 600)
+    monkeypatch.setattr("rostra.runtime.tls.handshakes.GIVE_WAY_S", 600)
 
     async def test(port, address, untrusted_clients):
         waiting = 5000

@@ -10,7 +10,7 @@ import ssl
 import pytest
 import uvloop
 
-from rostra.runtime.tls.contexts import Handshakes
+from rostra.runtime.tls.handshakes import Handshakes
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import Secret
 from rostra.runtime.tls.transport import Buffers, TlsLayer

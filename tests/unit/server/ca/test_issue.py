@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rostra.runtime.tls.contexts import create_csr
+from rostra.runtime.tls.csr import create_csr
 from rostra.server.ca.issue import (
     create_cluster_ca,
     create_root,

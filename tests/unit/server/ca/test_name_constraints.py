@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from rostra.acl.identity import ServiceIdentity
 from rostra.runtime.parsing.inputs import in_memory
-from rostra.runtime.tls.contexts import create_csr
+from rostra.runtime.tls.csr import create_csr
 from rostra.server.ca import issue
 from rostra.wire.values.address import is_address
 from tests.support.company_ca import authority, constraints, leaf

@@ -10,7 +10,7 @@ from cryptography import x509
 
 from rostra.agent.proxies.trust_report import some_of_each
 from rostra.agent.proxycfg.leaf import Leaf, renewal_at_ms
-from rostra.runtime.tls.contexts import create_csr
+from rostra.runtime.tls.csr import create_csr
 from rostra.server.ca import issue, rotation
 from rostra.server.ca.providers import new_provider
 from rostra.server.ca.settings import read_config, settings_of

@@ -1,6 +1,6 @@
 """How a shared Envoy's connections are divided among its sidecars."""
 
-from rostra.agent.envoy.monitoring.limit_stats import free_connections, limit_changes, listener_limits
+from rostra.agent.envoy.monitoring.connection_shares import free_connections, limit_changes, listener_limits
 
 
 def test_all_listeners_of_a_sidecar_count_against_one_share():
