@@ -118,9 +118,9 @@ site: $(SITE_VENV)/.installed $(VENV)/.installed-lint  ## Build the manual as a 
 	  --doctree-dir build/site-sources/.doctrees build/site-sources build/site
 	@echo "open build/site/index.html in a browser"
 
-ENVOY_API := PYTHONPATH=build/xds $(VENV)/bin/python deploy/packages/envoy_api.py agent/xds/envoy_api.bin
+ENVOY_API := PYTHONPATH=build/xds $(VENV)/bin/python deploy/packages/envoy_api.py agent/proxies/xds/envoy_api.bin
 
-envoy-api: xds-protos  ## Generate agent/xds/envoy_api.bin from the published xDS protobuf package
+envoy-api: xds-protos  ## Generate agent/proxies/xds/envoy_api.bin from the published xDS protobuf package
 	@$(ENVOY_API)
 
 check-envoy-api: xds-protos  ## Fail if the committed envoy_api.bin differs from a generated one

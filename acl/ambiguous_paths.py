@@ -1,7 +1,7 @@
 """The paths that applications interpret in so many ways that intentions cannot compare them with a rule.
 
 The expressions are in RE2's syntax, and apply to a path after Envoy has normalized it. Envoy gets them from
-`agent/xds/authorization/rbac.py`, and `permission.py` evaluates them with the functions here.
+`agent/proxies/xds/authorization/rbac.py`, and `permission.py` evaluates them with the functions here.
 """
 
 import re

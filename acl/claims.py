@@ -1,6 +1,6 @@
 """The conditions of a JWT requirement: its keys, its claims, and the CORS preflights that need no token.
 
-`agent/xds/authorization/jwt_rules.py` compiles the same conditions for Envoy.
+`agent/proxies/xds/authorization/jwt_rules.py` compiles the same conditions for Envoy.
 """
 
 import re

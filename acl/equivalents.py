@@ -2,7 +2,7 @@
 
 Express and ASP.NET route a path whatever its case, and with or without a trailing slash. Nearly all servers run the
 handler of GET for HEAD. `permission.py` adds other encodings of a path, and `headers.py` the items of a list.
-`agent/xds/authorization/rbac.py` compiles the same rules for Envoy.
+`agent/proxies/xds/authorization/rbac.py` compiles the same rules for Envoy.
 """
 
 import re

@@ -2,8 +2,8 @@
 
 Applications differ in how they read a repeated header: they use the first value, the last value, or all values joined.
 So a test is applied to each single value and to the joined value. The test of a deny permission matches if any of these
-values passes. The test of an allow permission matches only if all of them pass. `agent/xds/authorization/headers.py`
-configures Envoy to do the same.
+values passes. The test of an allow permission matches only if all of them pass.
+`agent/proxies/xds/authorization/headers.py` configures Envoy to do the same.
 
 If a match restricts the caller, each item of a list such as `guest, root` matches too, as do other spellings of `Host`.
 """

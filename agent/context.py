@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from rostra.agent.api_differences import ApiDifferences
 from rostra.agent.cluster.access.authorizers import Known
 from rostra.agent.cluster.access.token_watches import TokenWatches
 from rostra.agent.cluster.access.tokens import Tokens
@@ -19,10 +18,11 @@ from rostra.agent.cluster.contact import Contact
 from rostra.agent.cluster.interface import SickServer
 from rostra.agent.cluster.sites.datacenters import Datacenters, Site
 from rostra.agent.cluster.sites.remote_policy import RemotePolicy
-from rostra.agent.fast_path import FastPath
-from rostra.agent.flows.record_queue import RecordQueue
 from rostra.agent.offline.state import OfflineState
+from rostra.agent.proxies.flows.record_queue import RecordQueue
 from rostra.agent.settings.table import Config
+from rostra.agent.views.api_differences import ApiDifferences
+from rostra.agent.views.fast_path import FastPath
 from rostra.runtime.observability.metrics import Histogram, Metrics
 from rostra.wire.caller import Caller
 
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from rostra.agent.cluster.caching.cache import Results
     from rostra.agent.cluster.connection.server_process import ServerProcess
     from rostra.agent.cluster.interface import Servers
-    from rostra.agent.envoy.instances import Envoys
-    from rostra.agent.flows.collector import FlowCollector
-    from rostra.agent.proxycfg.leaf import Leaves
-    from rostra.agent.proxycfg.snapshots import ProxyConfigs
+    from rostra.agent.proxies.envoy.instances import Envoys
+    from rostra.agent.proxies.flows.collector import FlowCollector
+    from rostra.agent.proxies.snapshots.leaf import Leaves
+    from rostra.agent.proxies.snapshots.proxy_configs import ProxyConfigs
     from rostra.agent.registration.anti_entropy import AntiEntropy
     from rostra.agent.registration.local import LocalAgent
 

@@ -7,9 +7,9 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 
-from rostra.agent import restarts
 from rostra.agent.config import ConfigErrors, load
 from rostra.agent.http.server import sockets
+from rostra.agent.process import restarts
 from rostra.runtime.observability import log_queue
 from rostra.runtime.observability.escape import escape
 from rostra.runtime.process import core_dumps, stored_sockets

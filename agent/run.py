@@ -18,11 +18,16 @@ from typing import TYPE_CHECKING, Any
 
 from rostra.agent.cluster.connection.server_process import ServerProcess
 from rostra.agent.cluster.membership.node_settings import data_dir, log_outputs, server_settings
-from rostra.agent.companion_units import HAND_BACK, has_agent_taken_over, note_server_unit, wait_for_units
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.config.tolerated import record_tolerated
-from rostra.agent.migrations import make_private, migrate
-from rostra.agent.own_address import AddressWatch
+from rostra.agent.process.file_upgrades import make_private, migrate
+from rostra.agent.process.own_address import AddressWatch
+from rostra.agent.proxies.supervision.companion_units import (
+    HAND_BACK,
+    has_agent_taken_over,
+    note_server_unit,
+    wait_for_units,
+)
 from rostra.agent.startup_checks import check_agent_data, check_bind, check_trust, lapse_message
 from rostra.runtime.concurrency.tasks import (
     describe_os_error,

@@ -72,7 +72,7 @@ def check_agent_data(config: Config) -> None:
 
         Tokens(directory)
     if (directory / ATTACHMENT_FILE).exists():
-        from rostra.agent.front.attachment import Attachment
+        from rostra.agent.migration.attachment import Attachment
 
         Attachment.load(directory / ATTACHMENT_FILE)
 

@@ -5,7 +5,7 @@ caller. So the sidecar probes before it responds, and the application must not n
 
 A TCP probe withholds the last ACK of the TCP handshake and sends a reset instead, so `accept` never returns it. A Unix
 socket is probed with the wrong socket type. The kernel refuses either within the `connect` call if the application is
-on this host, also in a container. `agent/xds/filters/application_probe.lua` does the same in Envoy.
+on this host, also in a container. `agent/proxies/xds/filters/application_probe.lua` does the same in Envoy.
 
 The probe binds its socket before it connects. A stopped application leaves connections in TIME_WAIT, and the kernel
 does not refuse a SYN from the source port of one. Linux gives even ports to `connect` and odd ones to `bind`.

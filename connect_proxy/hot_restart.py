@@ -5,15 +5,15 @@
 - The new process sends SIGUSR2. If it fails before this step, the old process keeps serving.
 - The old process accepts the connections in its backlog, closes its listeners, and exits after its last connection.
 
-The supervisor relays these signals (`agent/proxies/builtin.py`).
+The supervisor relays these signals (`agent/proxies/supervision/builtin.py`).
 
 Sockets share a port when all have SO_REUSEPORT, which takes effect as soon as it is set (socket(7)). The kernel numbers
 the sockets in the order in which they started listening. A BPF filter steers connections by returning a socket's
 number. If no socket has that number, the kernel chooses a socket.
 
-A listener moves between this proxy and Envoy in the same way (`agent/envoy/handover.py`). In that case the agent
-announces each step in the proxy's configuration, instead of by a signal. This proxy attaches the BPF filter for moves
-in both directions.
+A listener moves between this proxy and Envoy in the same way (`agent/proxies/envoy/handover.py`). In that case the
+agent announces each step in the proxy's configuration, instead of by a signal. This proxy attaches the BPF filter for
+moves in both directions.
 """
 
 import os

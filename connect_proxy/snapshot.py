@@ -1,9 +1,9 @@
 """ProxySnapshot: the whole configuration of one proxy, as an immutable value that validates itself.
 
-The agent builds it from the catalog, the intentions and the CA (`agent/proxycfg/snapshots.py`) and serves it as JSON.
-Each field's annotation gives its valid values. Its JSON key is its name in PascalCase, unless `field` gives another.
-The keys are a wire format shared with agents and proxies of other versions: an unknown key is ignored, so a new field
-needs a default. Every snapshot is validated on construction, so its users need not check it again.
+The agent builds it from the catalog, the intentions and the CA (`agent/proxies/snapshots/proxy_configs.py`) and serves
+it as JSON. Each field's annotation gives its valid values. Its JSON key is its name in PascalCase, unless `field` gives
+another. The keys are a wire format shared with agents and proxies of other versions: an unknown key is ignored, so a
+new field needs a default. Every snapshot is validated on construction, so its users need not check it again.
 """
 
 import hashlib

@@ -259,7 +259,7 @@ class AgentSource(Source):
         There are three optional callbacks:
 
         - `read_token` returns the current token. It is called after a 403, because the token may have been rotated.
-        - `obey` runs a command from the agent and returns its report (see `agent/proxycfg/proxy_commands.py`).
+        - `obey` runs a command from the agent and returns its report (see `agent/proxies/snapshots/proxy_commands.py`).
         - `uses` returns whether the proxy has applied a snapshot. The source reports that to the agent, because a CA
           rotation waits until proxies have applied their new certificates.
         """

@@ -1,4 +1,4 @@
-"""The routes of the HTTP API, by resource. Each module has `ROUTES`, and `agent/routes.py` lists the modules."""
+"""The routes of the HTTP API, by resource. Each module has `ROUTES`, and `agent/api/routes.py` lists the modules."""
 
 from functools import partial
 

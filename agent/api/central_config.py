@@ -7,7 +7,7 @@ from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
 from rostra.agent.http.reading.reads import Reads
 from rostra.agent.http.routing import Request, Response
-from rostra.agent.proxycfg.upstreams import entries_in, upstreams_of
+from rostra.agent.proxies.snapshots.upstreams import entries_in, upstreams_of
 from rostra.agent.registration.proxy_choice import settings_of
 from rostra.agent.views.api_json import WHOLE_KEY
 from rostra.mesh.entries import GLOBAL, EntryKey, Find

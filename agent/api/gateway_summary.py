@@ -16,7 +16,7 @@ from rostra.acl.authorizer import Authorizer
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.agent.proxies.snapshots.upstreams import entries_in
 from rostra.mesh import gateways
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, GATEWAYS, INGRESS, TERMINATING

@@ -7,9 +7,9 @@ from rostra.acl.authorizer import Authorizer
 from rostra.agent.context import Agent
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.proxycfg.site_paths import gateway_counts, linked_sites, upstream_path
-from rostra.agent.proxycfg.upstreams import is_query, upstreams_of, with_defaults
-from rostra.agent.proxycfg.watch_set import WatchSet
+from rostra.agent.proxies.snapshots.site_paths import gateway_counts, linked_sites, upstream_path
+from rostra.agent.proxies.snapshots.upstreams import is_query, upstreams_of, with_defaults
+from rostra.agent.proxies.snapshots.watch_set import WatchSet
 from rostra.agent.registration.proxy_choice import service_of, settings_of
 from rostra.agent.views.row_filters import mesh_rule
 from rostra.mesh.chain import Options

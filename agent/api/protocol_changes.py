@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from rostra.agent.api.site_warnings import Rows
 from rostra.agent.definitions.proxy_kinds import SIDECAR
-from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.agent.proxies.snapshots.upstreams import entries_in
 from rostra.mesh.chain import protocol_of
 from rostra.mesh.entries import GLOBAL, EntryKey, key_of
 from rostra.mesh.fields import ERRORS_MAX, Json

@@ -19,7 +19,7 @@ from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.http.errors import HttpError
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.proxycfg.upstreams import is_query, upstreams_of
+from rostra.agent.proxies.snapshots.upstreams import is_query, upstreams_of
 from rostra.mesh.chain import Options, compile_chain, protocol_of
 from rostra.mesh.entries import EntryKey, key_of
 from rostra.mesh.fields import Json

@@ -1,8 +1,9 @@
 """`Expose.Checks`: run a service's HTTP and gRPC checks through listeners of its Envoy sidecar.
 
-The agent can thus check an application that is reachable only through its proxy. `agent/proxycfg/envoy_snapshots.py`
-declares which checks an Envoy exposes, and `agent/registration/check_runner.py` looks up where to send each probe.
-Checks over TLS are not exposed, and connect directly.
+The agent can thus check an application that is reachable only through its proxy.
+`agent/proxies/snapshots/envoy_snapshots.py` declares which checks an Envoy exposes, and
+`agent/registration/check_runner.py` looks up where to send each probe. Checks over TLS are not exposed, and connect
+directly.
 """
 
 from collections.abc import Callable, Container, Iterable, Iterator

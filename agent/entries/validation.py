@@ -14,8 +14,8 @@ from collections.abc import Callable, Container, Iterator
 from itertools import islice
 from urllib.parse import urlsplit
 
+from rostra.agent.proxies.xds.filters import key_formats
 from rostra.agent.views.filter_fields import INSTANCE_FIELDS
-from rostra.agent.xds.filters import key_formats
 from rostra.mesh import expressions
 from rostra.mesh.entries import Decoded, decode, expressions_of
 from rostra.mesh.fields import ERRORS_MAX, Decoder, FieldError, Json, Path
@@ -102,7 +102,7 @@ def _rejected_by_envoy(entry: Json) -> dict[str, FieldError]:
 
 def _too_many_headers(route: Json) -> Iterator[tuple[str, FieldError]]:
     for i, rule in enumerate(route.get("Rules", ())):
-        from rostra.agent.xds import shapes  # it is slow to import, and only routes have rules
+        from rostra.agent.proxies.xds import shapes  # it is slow to import, and only routes have rules
 
         for service in rule.get("Services", ()):
             changes = [

@@ -5,7 +5,7 @@ from rostra.agent.offline.outage import AgeLimit, Outage
 from rostra.agent.offline.record import Record, RecordKey, hash_token
 from rostra.agent.offline.state_file import StateFile
 from rostra.agent.offline.tokens import StoredTokens
-from rostra.agent.proxycfg.leaf import Leaf, Leaves
+from rostra.agent.proxies.snapshots.leaf import Leaf, Leaves
 from rostra.runtime.tls.validity import validity_of
 
 LEAF_KIND = "leaf"

@@ -22,8 +22,8 @@ from rostra.agent.offline.record import RecordKey
 from rostra.agent.offline.state_file import DISK_REMEDY, Owner, StampSlot, StateFile
 from rostra.agent.offline.tokens import TOKEN_KIND, StoredTokens
 from rostra.agent.offline.watch import LINGER_S, PROBLEM_S, StoredWatch, StoredWatches, key_of
-from rostra.agent.proxycfg.revocation import TokenProblem
-from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.proxies.snapshots.proxy_configs import ProxyConfigs
+from rostra.agent.proxies.snapshots.revocation import TokenProblem
 from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.settings.table import Config
 from rostra.runtime.clocks.ticks import next_tick, until_tick_s

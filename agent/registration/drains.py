@@ -1,7 +1,7 @@
 """The sidecars and gateways that were deregistered, and still finish their calls.
 
 A draining proxy is in no list of services and has no checks. It keeps its process, its token and its watches, so a deny
-or a revocation reaches it as before. `agent/proxies/draining.py` closes its listeners and ends the drain.
+or a revocation reaches it as before. `agent/proxies/supervision/draining.py` closes its listeners and ends the drain.
 """
 
 import asyncio

@@ -97,7 +97,7 @@ class Setting(NamedTuple):
     keys: tuple[str, ...]  # by precedence
     flag: str
     help: str
-    reloadable: bool  # a reload applies a new value, see agent/reload.py
+    reloadable: bool  # a reload applies a new value, see agent/process/reload.py
     inherits: tuple[str, ...]  # keys of other settings that apply if none of `keys` is given, by precedence
 
     @property

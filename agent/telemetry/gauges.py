@@ -12,7 +12,7 @@ from typing import Any
 
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import PROXIES
-from rostra.agent.envoy.monitoring.health import (
+from rostra.agent.proxies.envoy.monitoring.health import (
     certificate_ends,
     gateway_snapshot,
     key_set_problems,

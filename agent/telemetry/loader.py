@@ -13,8 +13,8 @@ from contextlib import AsyncExitStack
 
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.context import Agent
-from rostra.agent.flows.pipes import Pipes
-from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.agent.proxies.flows.pipes import Pipes
+from rostra.agent.proxies.snapshots.upstreams import entries_in
 from rostra.mesh.kinds.telemetry import OF_ALL
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import log as _log

@@ -12,8 +12,8 @@ import socket
 from collections.abc import Iterable
 from contextlib import suppress
 
-from rostra.agent.envoy.instances import Envoys
-from rostra.agent.envoy.monitoring.live_stats import live_stats
+from rostra.agent.proxies.envoy.instances import Envoys
+from rostra.agent.proxies.envoy.monitoring.live_stats import live_stats
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.telemetry.envoy_names import Page
 from rostra.mesh.proxy_config import PAGE, TAGS

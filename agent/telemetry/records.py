@@ -18,10 +18,10 @@ import orjson
 
 from rostra.acl.intention import HERE, UNLINKED, Origin, deciding_rule
 from rostra.acl.intention_marks import qualified
-from rostra.agent.flows import outcomes
+from rostra.agent.proxies.flows import outcomes
+from rostra.agent.proxies.xds.traffic import Inbound, Traffic
 from rostra.agent.telemetry.control_spans import new_id
 from rostra.agent.telemetry.formats import Span
-from rostra.agent.xds.traffic import Inbound, Traffic
 from rostra.mesh import log_format
 from rostra.mesh.fields import Json
 from rostra.mesh.flows import GRPC_FAILURES, UNKNOWN, Counts, Flow

@@ -8,7 +8,7 @@ from rostra.agent.cluster.access.authorizers import AgentAuthorizers, with_recov
 from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.config.access import policy_of
 from rostra.agent.context import Agent
-from rostra.agent.reload import Reload
+from rostra.agent.process.reload import Reload
 from rostra.agent.settings.table import Config
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.observability import conditions

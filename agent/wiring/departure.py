@@ -6,10 +6,10 @@ import math
 import signal
 from collections.abc import Callable
 
-from rostra.agent import restarts
 from rostra.agent.checks.check import PASSING
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.offline.state import OfflineState
+from rostra.agent.process import restarts
 from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.own_node import fail_check

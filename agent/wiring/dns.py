@@ -5,7 +5,7 @@ from functools import partial
 from rostra.agent.api.agent.dns import in_lines, source_for
 from rostra.agent.cluster.connection.known_servers import KnownServers
 from rostra.agent.context import Agent
-from rostra.agent.reload import Reload
+from rostra.agent.process.reload import Reload
 from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.agent.wiring.lifetime import Lifetime
 from rostra.agent.wiring.listening import add_ipv4

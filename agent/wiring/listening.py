@@ -8,16 +8,16 @@ import ssl
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.config import Config
 from rostra.agent.config.tls import HTTPS, Listener
 from rostra.agent.context import Agent
 from rostra.agent.http.server.app import GRACE_S, HttpServer
-from rostra.agent.listener_tls import ListenerTls
-from rostra.agent.reload import Reload
-from rostra.agent.routes import all_routes
+from rostra.agent.process.reload import Reload
 from rostra.agent.settings.local_socket import api_socket
 from rostra.agent.wiring.lifetime import Lifetime
+from rostra.agent.wiring.listener_tls import ListenerTls
 from rostra.agent.wiring.own_node import OwnNode
 from rostra.runtime.observability import conditions
 from rostra.runtime.observability import log as logging

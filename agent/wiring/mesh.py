@@ -6,22 +6,22 @@ from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.cluster.membership.node_settings import data_dir
 from rostra.agent.config.tls import GRPC
 from rostra.agent.context import Agent
-from rostra.agent.envoy.ads_ports import AdsPorts
-from rostra.agent.envoy.monitoring.builtin_liveness import report_unresponsive_proxies
-from rostra.agent.envoy.monitoring.canary_stats import report_canary_stats
-from rostra.agent.envoy.monitoring.health import report_problems
-from rostra.agent.envoy.monitoring.limit_stats import watch_limits
-from rostra.agent.envoy.monitoring.listener_problems import report_port_conflicts, report_probe_errors
-from rostra.agent.envoy.monitoring.sidecar_health import report_invalid_leaves, report_refusing_sidecars
-from rostra.agent.proxies.connections import serve_connection_commands
-from rostra.agent.proxies.denied_connections import close_denied_connections
-from rostra.agent.proxies.draining import Drainer
-from rostra.agent.proxies.sidecars import Sidecars
-from rostra.agent.proxies.supervisor import find_processes, left_running
-from rostra.agent.proxies.trust_report import report_site_roots, report_trust_bundles
-from rostra.agent.proxies.unconfigured_envoys import DenyPatcher
+from rostra.agent.process.reload import Reload
+from rostra.agent.proxies.envoy.ads_ports import AdsPorts
+from rostra.agent.proxies.envoy.monitoring.builtin_liveness import report_unresponsive_proxies
+from rostra.agent.proxies.envoy.monitoring.canary_stats import report_canary_stats
+from rostra.agent.proxies.envoy.monitoring.health import report_problems
+from rostra.agent.proxies.envoy.monitoring.limit_stats import watch_limits
+from rostra.agent.proxies.envoy.monitoring.listener_problems import report_port_conflicts, report_probe_errors
+from rostra.agent.proxies.envoy.monitoring.sidecar_health import report_invalid_leaves, report_refusing_sidecars
+from rostra.agent.proxies.supervision.connections import serve_connection_commands
+from rostra.agent.proxies.supervision.denied_connections import close_denied_connections
+from rostra.agent.proxies.supervision.draining import Drainer
+from rostra.agent.proxies.supervision.sidecars import Sidecars
+from rostra.agent.proxies.supervision.supervisor import find_processes, left_running
+from rostra.agent.proxies.supervision.trust_report import report_site_roots, report_trust_bundles
+from rostra.agent.proxies.supervision.unconfigured_envoys import DenyPatcher
 from rostra.agent.registration.leader_report import LeaderReport
-from rostra.agent.reload import Reload
 from rostra.agent.settings.table import GRPC_PORT
 from rostra.agent.telemetry.loader import Telemetry
 from rostra.agent.telemetry.proxy_metrics import serve_proxy_metrics

@@ -7,10 +7,10 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from rostra.agent.auto_encrypt import AutoEncrypt
 from rostra.agent.cluster.connection.server_process import ServerProcess
 from rostra.agent.cluster.membership.node_settings import secrets
 from rostra.agent.config import Config
+from rostra.agent.wiring.auto_encrypt import AutoEncrypt
 from rostra.agent.wiring.lifetime import Lifetime
 from rostra.runtime.clocks.wall_clock import WallClock
 from rostra.runtime.tls.identity import NodeIdentity

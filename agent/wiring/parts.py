@@ -15,21 +15,21 @@ from rostra.agent.config import Config
 from rostra.agent.config.access import policy_of
 from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.definitions.definition import Scripts
-from rostra.agent.envoy.instances import Envoys
-from rostra.agent.envoy.monitoring.health import gateway_listeners
-from rostra.agent.flows.collector import FlowCollector
-from rostra.agent.front_loader import follow_attachment
 from rostra.agent.offline.state import OfflineState
-from rostra.agent.proxycfg.leaf import Leaves
-from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.process.reload import Reload
+from rostra.agent.proxies.envoy.instances import Envoys
+from rostra.agent.proxies.envoy.monitoring.health import gateway_listeners
+from rostra.agent.proxies.flows.collector import FlowCollector
+from rostra.agent.proxies.snapshots.leaf import Leaves
+from rostra.agent.proxies.snapshots.proxy_configs import ProxyConfigs
 from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.sync_plan import NodeIdentity as AboutNode
-from rostra.agent.reload import Reload
 from rostra.agent.views.row_filters import mesh_rule
 from rostra.agent.wiring.access import AccessControl
 from rostra.agent.wiring.departure import Departure
 from rostra.agent.wiring.lifetime import Lifetime
+from rostra.agent.wiring.migration_loader import follow_attachment
 from rostra.agent.wiring.offline import state_owner
 from rostra.agent.wiring.own_node import OwnNode
 from rostra.agent.wiring.server_search import ServerSearch

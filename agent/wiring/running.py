@@ -22,14 +22,13 @@ from rostra.agent.config import Config
 from rostra.agent.config.reconnect import SHORT_TIMEOUT_REMEDY, short_timeout
 from rostra.agent.config.tls import HTTPS
 from rostra.agent.context import Agent
-from rostra.agent.envoy.ads_ports import AdsPorts
-from rostra.agent.front_loader import FrontLoader
-from rostra.agent.handlers import Handlers
-from rostra.agent.own_address import AddressWatch
-from rostra.agent.proxies.maintenance import enforce_maintenance
+from rostra.agent.process.job_process import Handlers
+from rostra.agent.process.own_address import AddressWatch
+from rostra.agent.process.reload import Reload
+from rostra.agent.proxies.envoy.ads_ports import AdsPorts
+from rostra.agent.proxies.supervision.maintenance import enforce_maintenance
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.usage_report import UsageReport
-from rostra.agent.reload import Reload
 from rostra.agent.telemetry.gauges import log_metrics_at_each
 from rostra.agent.telemetry.statsd import push_to_statsd
 from rostra.agent.wiring.connection import Connection
@@ -39,6 +38,7 @@ from rostra.agent.wiring.join_port import open_join_port
 from rostra.agent.wiring.lifetime import Lifetime
 from rostra.agent.wiring.listening import build_http, serve_http, tls_context
 from rostra.agent.wiring.mesh import listen_ads, serve_mesh
+from rostra.agent.wiring.migration_loader import FrontLoader
 from rostra.agent.wiring.offline import start_offline_state
 from rostra.agent.wiring.own_node import OwnNode
 from rostra.agent.wiring.parts import build_agent

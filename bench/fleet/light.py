@@ -25,8 +25,8 @@ from rostra.agent.cluster.interface import Delta
 from rostra.agent.config import Config
 from rostra.agent.context import Agent
 from rostra.agent.http.blocking import lock_clients
-from rostra.agent.proxies.connections import serve_connection_commands
-from rostra.agent.proxies.trust_report import report_trust_bundles
+from rostra.agent.proxies.supervision.connections import serve_connection_commands
+from rostra.agent.proxies.supervision.trust_report import report_trust_bundles
 from rostra.agent.wiring import connection, parts, running
 from rostra.agent.wiring.dns import serve_dns
 from rostra.agent.wiring.lifetime import Lifetime

@@ -27,8 +27,8 @@ from bench.mesh.traffic import NGINX, register
 from bench.processes import Fleet, Verdicts, eventually, guarded, median, parser, rss_mb, spread
 from rostra.agent.cluster.connection.dialed import ServerAddress
 from rostra.agent.cluster.connection.server_link import ServerLink
-from rostra.agent.flows.collector import packed
-from rostra.agent.flows.flow_log import FlowLog
+from rostra.agent.proxies.flows.collector import packed
+from rostra.agent.proxies.flows.flow_log import FlowLog
 from rostra.connect_proxy.flows import Flows
 from rostra.connect_proxy.loop import Loop
 from rostra.connect_proxy.session import Edge

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.mesh.proxy import applications, cpu_s, free_port, iperf, snapshot, start, stop_all, wait_port, wrk
-from rostra.agent.xds.program import find_envoy
-from rostra.agent.xds.shapes import address, extension, tcp_proxy
+from rostra.agent.proxies.xds.program import find_envoy
+from rostra.agent.proxies.xds.shapes import address, extension, tcp_proxy
 from rostra.mesh.server_names import internal_name
 from tests.support.mesh_certs import MeshCA
 from tests.support.processes import Processes, eventually, processes

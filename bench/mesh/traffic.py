@@ -41,8 +41,8 @@ from bench.processes import (
     parser,
     rss_mb,
 )
-from rostra.agent.xds.program import find_envoy
-from rostra.agent.xds.shapes import address, extension
+from rostra.agent.proxies.xds.program import find_envoy
+from rostra.agent.proxies.xds.shapes import address, extension
 from tests.support.processes import descendants
 
 GOOD = 9001

@@ -1,7 +1,7 @@
 """`python -m rostra.cli.jobs.handlers`: the process that runs an agent's `watches` and remote exec jobs.
 
-The agent (`agent/handlers.py`) starts it if either is configured, and it exits with the agent. It is an HTTP client
-like any command, with one thread per watch. It sends the agent these messages:
+The agent (`agent/process/job_process.py`) starts it if either is configured, and it exits with the agent. It is an HTTP
+client like any command, with one thread per watch. It sends the agent these messages:
 
 - ["log", level, event, fields]
 - ["delivered", number, ltime], before the watch with that number passes the events up to `ltime` to its handler

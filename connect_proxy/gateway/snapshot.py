@@ -1,6 +1,7 @@
 """GatewaySnapshot: the whole configuration of one mesh gateway. Only its tunnels have a certificate and a key.
 
-The agent builds it (`agent/proxycfg/mesh_gateway.py`). Its keys are a wire format, by the rules of `../snapshot.py`.
+The agent builds it (`agent/proxies/snapshots/mesh_gateway.py`). Its keys are a wire format, by the rules of
+`../snapshot.py`.
 """
 
 from typing import Annotated, Any, Final

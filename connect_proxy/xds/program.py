@@ -7,6 +7,6 @@ the supervisor. A supervisor of the previous release must therefore still find t
 import sys
 
 if __name__ == "__main__":
-    from rostra.agent.xds.program import main
+    from rostra.agent.proxies.xds.program import main
 
     main(*sys.argv[1:])

@@ -51,7 +51,7 @@ from demo_stage import (
 )
 from demo_traffic import Requests, the_mesh_is_seen
 
-from rostra.agent.xds.program import find_envoy, unusable
+from rostra.agent.proxies.xds.program import find_envoy, unusable
 
 HERE = Path(__file__).resolve().parent
 #: name → (node, port)

@@ -1,4 +1,4 @@
-"""Generate agent/xds/envoy_api.bin, the compressed protobuf descriptors of Envoy's API, or check that it is current.
+"""Generate `envoy_api.bin`, the compressed protobuf descriptors of Envoy's API, or check that it is current.
 
     make envoy-api          regenerate the file from the xds-protos version in constraints.txt
     make check-envoy-api    exit with status 1 if the committed file differs (CI runs this)

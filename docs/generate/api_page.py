@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from docs.generate.permissions import permissions_of
+from rostra.agent.api.routes import all_routes
 from rostra.agent.http.parameters import EVERYWHERE
 from rostra.agent.http.routing import Route
-from rostra.agent.routes import all_routes
 
 PAGE = Path(__file__).parents[2] / "docs/reference/api.md"
 #: What stands above it in the page is written by hand.

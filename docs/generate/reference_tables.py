@@ -7,7 +7,7 @@ from pathlib import Path
 import yaml
 
 from rostra.acl.headers import MERGED_NAMES
-from rostra.agent.doctor.findings import TESTS
+from rostra.cli.doctor.findings import TESTS
 
 REPO = Path(__file__).parents[2]
 REFERENCE = REPO / "docs/reference"

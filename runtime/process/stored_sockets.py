@@ -7,7 +7,8 @@ A lock holder keeps working while its request waits, so the wait has a limit (`w
 3. The deadline is the name of one more stored descriptor, which stays until no client waits. If the store is not empty
    soon after the deadline, no agent is running. The unit's `ExecStopPost=` then makes systemd close the sockets.
 
-At some other starts (`agent/restarts.py`), the agent opens its HTTP sockets early, and they wait here in the same way.
+At some other starts (`agent/process/restarts.py`), the agent opens its HTTP sockets early, and they wait here in the
+same way.
 """
 
 import os

@@ -300,7 +300,7 @@ def _objects_without_copier(tables: Tables) -> list[object]:
     return [*({**rows, COPIER_ACCESSOR: None} for rows in acls), *map(tables.table_index, _OTHER_OBJECTS)]
 
 
-# Deletes the hosts' tokens and their policies when a migration ends. `agent/front/tokens.py` creates them.
+# Deletes the hosts' tokens and their policies when a migration ends. `agent/migration/tokens.py` creates them.
 
 
 async def delete_host_tokens(node: ServerNode, consul: Consul | None) -> None:

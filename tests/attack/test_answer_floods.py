@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from aiohttp.client_proto import ResponseHandler
 
-from rostra.agent.envoy.admin import ADMIN_SOCKET, ask_admin, short_path
+from rostra.agent.proxies.envoy.admin import ADMIN_SOCKET, ask_admin, short_path
 from rostra.agent.telemetry.outbox import Collector
 from rostra.runtime.network.targets import ANYWHERE
 from tests.support.shares import before
@@ -31,7 +31,7 @@ async def test_envoy_admin_chunks_are_parsed_off_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answer = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * 1000 + b"0\r\n\r\n"
-    monkeypatch.setattr("rostra.agent.envoy.admin.ANSWER_S", 120.0)
+    monkeypatch.setattr("rostra.agent.proxies.envoy.admin.ANSWER_S", 120.0)
     loops = set()
     before(monkeypatch, ResponseHandler, "data_received", lambda data: loops.add(asyncio.get_running_loop()))
     with short_path(tmp_path / ADMIN_SOCKET) as path:

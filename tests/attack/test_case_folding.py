@@ -16,7 +16,7 @@ import pytest
 
 from rostra.acl.identity import ServiceIdentity
 from rostra.agent.api.connect.leaf import ROUTES as MESH_ROUTES
-from rostra.agent.proxycfg.snapshots import in_order, rule_of
+from rostra.agent.proxies.snapshots.proxy_configs import in_order, rule_of
 from rostra.connect_proxy.inbound import decide
 from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot, Rule
 from rostra.server.state.mesh.ca import SetRoot

@@ -14,10 +14,10 @@ from contextlib import suppress
 import pytest
 import uvloop
 
-from rostra.agent.envoy.ads import _LimitedConnection
 from rostra.agent.http.admission.permissions import anybody
 from rostra.agent.http.routing import Route
 from rostra.agent.http.server.connection import Connection
+from rostra.agent.proxies.envoy.ads import _LimitedConnection
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import Secret
 from rostra.runtime.tls.transport import TlsLayer

@@ -15,7 +15,7 @@ from hpack import Decoder, Encoder
 from rostra.agent.checks import http2
 from rostra.agent.checks.check import Result
 from rostra.agent.checks.spec import CheckSpec
-from rostra.agent.envoy.ads import DATA_FRAMES_MAX, Ads
+from rostra.agent.proxies.envoy.ads import DATA_FRAMES_MAX, Ads
 from tests.support.shares import UNITS_OF_A_TURN, Work, before, counted_work
 from tests.support.waiting import eventually
 
@@ -115,7 +115,7 @@ async def callers(sent: bytes, how_many: int = 1, *, is_own: bool = False) -> As
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rostra.agent.envoy.ads.HELLO_S", 600.0)
+    monkeypatch.setattr("rostra.agent.proxies.envoy.ads.HELLO_S", 600.0)
 
 
 @pytest.mark.usefixtures("patient")

@@ -9,7 +9,7 @@ import pytest
 
 from rostra.acl.policy_authorizer import PolicyAuthorizer
 from rostra.agent.cluster.connection.server_link import ServerLink
-from rostra.agent.proxies.connections import Host, read_host
+from rostra.agent.proxies.supervision.connections import Host, read_host
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.server.node.policies import grants_in
 from rostra.server.state.discovery.catalog import Register

@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.cluster.access.authorizers import AgentAuthorizers
 from rostra.agent.cluster.access.token_watches import TokenWatches
 from rostra.agent.cluster.caching.cache import Results
@@ -23,12 +24,11 @@ from rostra.agent.context import CurrentConfig
 from rostra.agent.http.admission.rate_limit import AuthThrottle
 from rostra.agent.http.server.app import HttpServer
 from rostra.agent.offline.state import OfflineState
-from rostra.agent.proxycfg.leaf import Leaves
-from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.proxies.snapshots.leaf import Leaves
+from rostra.agent.proxies.snapshots.proxy_configs import ProxyConfigs
 from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.sync_plan import NodeIdentity
-from rostra.agent.routes import all_routes
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.wire.errors import RostraError
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, AclCluster, manage

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.http.routing import Route
-from rostra.agent.routes import all_routes
 from rostra.server.state.federation.link import SetLink
 from rostra.wire.errors import NoLeader
 from rostra.wire.values.coordinate import Coordinate, round_trip_s

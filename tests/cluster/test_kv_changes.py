@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.cluster.access.authorizers import AgentAuthorizers
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import CurrentConfig
 from rostra.agent.http.server.app import HttpServer
-from rostra.agent.routes import all_routes
 from rostra.server.methods import kv_changes
 from rostra.server.state.key_value.kv import PrefixIndex, SetKey
 from rostra.server.state.membership.cluster import ReapTombstones

@@ -13,15 +13,15 @@ import pytest
 
 from rostra.acl.authorizer import EVERYTHING
 from rostra.agent.api.agent.dns import in_lines
+from rostra.agent.api.routes import all_routes
 from rostra.agent.cluster.access.authorizers import Known
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.envoy.instances import Envoys
 from rostra.agent.http.admission.permissions import anybody, at_servers, local_list, once_read, row_by_row
 from rostra.agent.http.server.app import HttpServer
-from rostra.agent.proxycfg.leaf import Leaves
-from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.proxies.envoy.instances import Envoys
+from rostra.agent.proxies.snapshots.leaf import Leaves
+from rostra.agent.proxies.snapshots.proxy_configs import ProxyConfigs
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.routes import all_routes
 from rostra.agent.views.dns_source import CatalogSource
 from rostra.cli import main as cli
 from rostra.dns.answer import DnsConfig

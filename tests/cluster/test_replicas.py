@@ -8,7 +8,7 @@ import pytest
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.connection.known_servers import KnownServers, go_to_replicas, in_order
-from rostra.agent.doctor import servers as doctor
+from rostra.cli.doctor import servers as doctor
 from rostra.runtime.tls.identity import NodeIdentity
 from rostra.runtime.tls.secret import parse_secrets
 from rostra.server.state.key_value.kv import GetKey, SetKey

@@ -11,10 +11,10 @@ import pytest
 
 from rostra.agent.api import link_diagnosis
 from rostra.agent.config import Config
-from rostra.agent.doctor import links
 from rostra.agent.http.revocations import REPLICATION_HEADER
 from rostra.cli.api import Client
 from rostra.cli.commands.troubleshooting.doctor import _site_status
+from rostra.cli.doctor import links
 from rostra.cli.main import main
 from rostra.server.state.access.acl import SetToken
 from rostra.server.state.access.auth_method import MethodRow

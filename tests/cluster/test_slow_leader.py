@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.doctor.facts import names_sick_server
+from rostra.cli.doctor.facts import names_sick_server
 from rostra.runtime.observability import conditions
 from rostra.server.leader import slow_disk, slow_leader
 from rostra.server.state.key_value.kv import SetKey

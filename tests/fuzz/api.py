@@ -24,9 +24,9 @@ from urllib.parse import quote
 
 import psutil
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.http.parameters import BLOCKING, EVERYWHERE, MODES
 from rostra.agent.http.routing import Route, Router
-from rostra.agent.routes import all_routes
 from tests.fuzz.http import chunked
 from tests.support.consul.scripted_requests import FILES, requests
 from tests.support.isolation import is_isolated, isolate

@@ -25,7 +25,7 @@ def tools() -> None:
 @pytest.fixture
 def builder(tmp_path: Path) -> Path:
     """Return a copy of deploy/packages, with the other files that it reads."""
-    for name in ("constraints.txt", "pyproject.toml", ".python-version", "agent/xds/pinned.py"):
+    for name in ("constraints.txt", "pyproject.toml", ".python-version", "agent/proxies/xds/pinned.py"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(REPO / name, tmp_path / name)
     return shutil.copytree(REPO / "deploy/packages", tmp_path / "deploy/packages")
@@ -94,7 +94,7 @@ def test_download_with_another_checksum_is_refused_also_from_the_cache(lock: str
 
 
 def test_envoy_is_bundled_only_with_its_pinned_checksum(builder: Path, tmp_path: Path) -> None:
-    pinned = tmp_path / "agent/xds/pinned.py"
+    pinned = tmp_path / "agent/proxies/xds/pinned.py"
     falsify_checksums(pinned)
     assert "is pinned to" in refusal(builder, "bundle.addon('envoy')")
 

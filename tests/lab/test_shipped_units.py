@@ -14,7 +14,7 @@ import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from rostra.agent.xds.shapes import address, extension
+from rostra.agent.proxies.xds.shapes import address, extension
 from tests.lab import packaged
 from tests.lab.checkout import write_files
 from tests.lab.packaged import connect, get, service

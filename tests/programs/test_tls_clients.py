@@ -19,10 +19,10 @@ import pytest
 
 from rostra.agent.checks import http, http2, tcp
 from rostra.agent.checks.spec import CheckSpec
+from rostra.agent.proxies.xds import tls
+from rostra.agent.proxies.xds.program import find_envoy
+from rostra.agent.proxies.xds.shapes import extension
 from rostra.agent.telemetry.outbox import Collector
-from rostra.agent.xds import tls
-from rostra.agent.xds.program import find_envoy
-from rostra.agent.xds.shapes import extension
 from rostra.cli.api import client_for
 from rostra.cli.errors import Failed
 from rostra.cli.jobs import handlers

@@ -4,9 +4,13 @@ import json
 import sys
 from pathlib import Path
 
-from rostra.agent.routes import all_routes
 from rostra.cli.main import NOUNS, commands_of
 from tests.replay.facts import PRESENT, Facts
+
+try:
+    from rostra.agent.api.routes import all_routes
+except ModuleNotFoundError:  # 0.7.0
+    from rostra.agent.routes import all_routes
 
 
 def interface() -> dict[str, Facts]:

@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import Any
 from uuid import UUID
 
-from rostra.agent.front.attachment import Attachment
+from rostra.agent.migration.attachment import Attachment
 from rostra.server.wiring.server import Server
 from rostra.wire.feature_level import LEVEL
 from tests.stored.archive import (

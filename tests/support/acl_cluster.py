@@ -5,12 +5,12 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.cluster.access.authorizers import AgentAuthorizers
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import CurrentConfig
 from rostra.agent.http.server.app import HttpServer
-from rostra.agent.routes import all_routes
 from rostra.server.wiring.server import Server
 from tests.support.api.server import Api
 from tests.support.partial_agent import partial_agent

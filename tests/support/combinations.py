@@ -15,7 +15,7 @@ from itertools import combinations, product
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from rostra.agent.xds.program import user_ids
+from rostra.agent.proxies.xds.program import user_ids
 from rostra.mesh.virtual import virtual_address
 from tests.support import gateway_sites
 from tests.support.mesh_entries import entry

@@ -12,8 +12,8 @@ from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.contact import Contact, Phase
 from rostra.agent.offline.state import OfflineState
 from rostra.agent.offline.state_file import Owner
-from rostra.agent.proxycfg.leaf import Leaves
-from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.proxies.snapshots.leaf import Leaves
+from rostra.agent.proxies.snapshots.proxy_configs import ProxyConfigs
 from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.sync_plan import NodeIdentity

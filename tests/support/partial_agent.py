@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from rostra.agent.context import Agent
-from rostra.agent.proxycfg.host_denies import HostDenies
+from rostra.agent.proxies.snapshots.host_denies import HostDenies
 
 _OMITTED = ("local", "leaves", "proxies", "envoys", "flows", "force_leave", "leave", "join", "reload")
 

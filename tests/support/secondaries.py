@@ -5,13 +5,13 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.cluster.access.authorizers import AgentAuthorizers
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.sites.datacenters import Datacenters
 from rostra.agent.config import Config
 from rostra.agent.context import CurrentConfig
 from rostra.agent.http.server.app import HttpServer
-from rostra.agent.routes import all_routes
 from rostra.server.state.federation.replication import is_replicated, table_of
 from rostra.server.state.tables import Tables
 from rostra.server.wiring.server import Server

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from rostra.cli.entry_files import read_files
 from rostra.mesh.entries import key_of
 from tests.support.isolation import background_loop

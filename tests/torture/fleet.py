@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from tests.support import processes as support
 from tests.support.generated.settings import nested
 from tests.support.isolation import INSIDE, inside

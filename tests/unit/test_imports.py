@@ -54,6 +54,7 @@ ALLOWED = {
         "wire.conventions.serving",
     ),
     "dns": ("acl", "runtime", "wire"),
+    "cli.doctor": ("acl", "agent", "cli", "connect_proxy", "dns", "mesh", "runtime", "server.state", "wire"),
     "cli": (
         "acl",
         "mesh",
@@ -98,25 +99,25 @@ ALLOWED = {
 #: What composes a program may reach for it when it is run: `rostra server` reads the agent's configuration.
 COMPOSITION = {
     "agent.run": ("server.run", "server.settings"),
-    "agent.doctor.startup": ("server.startup_checks",),
     "agent.config.node_name": ("server.members.bootstrap_file",),
     "agent.config.bootstrap": ("server.ca.settings",),
-    "connect_proxy.xds.program": ("agent.xds.program",),
-    "cli": ("agent", "server", "connect_proxy", "runtime", "wire.bounds", "wire.transport.dialing"),
+    "cli.doctor.startup": ("server.startup_checks",),
+    "connect_proxy.xds.program": ("agent.proxies.xds.program",),
+    "cli": ("agent", "cli.doctor", "server", "connect_proxy", "runtime", "wire.bounds", "wire.transport.dialing"),
 }
 #: Libraries, and the parts that may import them; any other may be imported anywhere outside of the pure parts. One
 #: module makes loggers, and the rest asks it. The proxy has a small one of its own, which needs neither library.
 LIBRARIES = {
-    "aiohttp": ("agent.front", "agent.telemetry.outbox", "runtime.clients.http_client", "server.migration"),
-    "yarl": ("agent.front", "runtime.clients.http_client", "server.migration"),
-    "dnslib": ("agent.front", "dns"),
+    "aiohttp": ("agent.migration", "agent.telemetry.outbox", "runtime.clients.http_client", "server.migration"),
+    "yarl": ("agent.migration", "runtime.clients.http_client", "server.migration"),
+    "dnslib": ("agent.migration", "dns"),
     "azure": ("agent.cluster.clouds",),
     "boto3": ("agent.cluster.clouds",),
-    "google": ("agent.xds.protos", "agent.cluster.clouds", "agent.envoy.monitoring.grpc_authorization"),
+    "google": ("agent.proxies.xds.protos", "agent.cluster.clouds", "agent.proxies.envoy.monitoring.grpc_authorization"),
     "greenlet": ("server.state.engine.pacing",),
     "grpclib": (
-        "agent.envoy.ads",
-        "agent.envoy.monitoring.grpc_authorization",
+        "agent.proxies.envoy.ads",
+        "agent.proxies.envoy.monitoring.grpc_authorization",
         "cli.commands.service_mesh.probe_http2",
     ),
     "lark": ("runtime.parsing.filter",),
@@ -244,7 +245,7 @@ def lies_in(module: str, part: str) -> bool:
 
 
 def part_of(module: str) -> str:
-    return "server.state" if lies_in(module, "server.state") else module.split(".")[0]
+    return next((part for part in ("server.state", "cli.doctor") if lies_in(module, part)), module.split(".")[0])
 
 
 def own(found: Import) -> str | None:

@@ -17,7 +17,7 @@ TREES = ("agent", "cli/jobs", "connect_proxy", "dns", "runtime", "server", "wire
 RULES = {
     "runtime.network.names": (
         r"socket\.(getaddrinfo|gethostby\w+|getfqdn|create_connection)|.*\.getnameinfo",
-        {"runtime/network/names.py", "agent/doctor/host.py"},  # doctor tests the host's resolver, in daemon threads
+        {"runtime/network/names.py", "cli/doctor/host.py"},  # doctor tests the host's resolver, in daemon threads
     ),
     "event_loop.run": (r"asyncio\.(run|Runner|new_event_loop|SelectorEventLoop)", {"runtime/network/event_loop.py"}),
     "log_queue.exit_now": (r"os\._exit", {"runtime/observability/log_queue.py"}),

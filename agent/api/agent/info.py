@@ -21,10 +21,10 @@ from rostra.agent.config import Config
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import agent_read, anybody, operator_read
 from rostra.agent.http.routing import Request, Response, json_response, remote_address
+from rostra.agent.proxies.xds.program import VERSIONS
 from rostra.agent.telemetry.gauges import ASK_SERVERS_S, ask_servers, server_stats
 from rostra.agent.views.api_json import Json
 from rostra.agent.views.wan import remote_servers
-from rostra.agent.xds.program import VERSIONS
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.runtime.consul_version import ANNOUNCED, node_meta
 from rostra.runtime.process import build

@@ -1,4 +1,4 @@
-"""`/v1/agent/migration`: this host's part in a live migration from Consul. `agent/front/` does the work.
+"""`/v1/agent/migration`: this host's part in a live migration from Consul. `agent/migration/` does the work.
 
 `server/migration/__init__.py` defines the terms.
 """

@@ -8,7 +8,7 @@ from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.http.admission.permissions import acl_write
 from rostra.agent.http.routing import Request, Response, json_response
-from rostra.agent.proxycfg.watch_set import WatchSet
+from rostra.agent.proxies.snapshots.watch_set import WatchSet
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.views.inbound_rules import inbound_rules
 from rostra.mesh.fields import Json

@@ -27,7 +27,6 @@ from rostra.agent.definitions.proxy_kinds import PROXIES, SIDECAR
 from rostra.agent.definitions.proxy_support import unapplied_in_registration
 from rostra.agent.definitions.schema import CHECK, SERVICE, fields
 from rostra.agent.definitions.types import DecodeError
-from rostra.agent.envoy.monitoring.health import upstreams_status
 from rostra.agent.http.admission import permissions
 from rostra.agent.http.errors import SYNC_ERROR_HEADER, SYNCED_HEADER, HttpError
 from rostra.agent.http.parameters import add_warning, definition_in, parameters, read_body
@@ -35,8 +34,9 @@ from rostra.agent.http.reading.read_headers import acl_filtered_header, anonymou
 from rostra.agent.http.reading.read_options import blocking_wait_s, compile_filter
 from rostra.agent.http.routing import JSON_TYPE, Handler, Request, Response, dump_json, json_response
 from rostra.agent.http.warnings import as_header
-from rostra.agent.proxycfg.upstreams import upstreams_of, with_defaults
-from rostra.agent.proxycfg.watch_set import WatchSet
+from rostra.agent.proxies.envoy.monitoring.health import upstreams_status
+from rostra.agent.proxies.snapshots.upstreams import upstreams_of, with_defaults
+from rostra.agent.proxies.snapshots.watch_set import WatchSet
 from rostra.agent.registration import following
 from rostra.agent.registration.local import LocalAgent
 from rostra.agent.registration.proxy_choice import settings_of, wants_supervision

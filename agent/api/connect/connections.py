@@ -9,7 +9,7 @@ from rostra.agent.http.admission.permissions import row_by_row
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.reading.read_headers import acl_filtered_header
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json, not_forwarded
-from rostra.agent.proxies.connections import COLUMNS, Host, ask_proxies, local_proxies, read_host
+from rostra.agent.proxies.supervision.connections import COLUMNS, Host, ask_proxies, local_proxies, read_host
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.connect_proxy.snapshot import NAME_CHARS_MAX
 from rostra.wire.errors import BadRequest, Denied

@@ -7,13 +7,13 @@ from pathlib import Path
 from rostra.agent.api import no_dc_route
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import PROXIES
-from rostra.agent.envoy.admin import ask_admin
-from rostra.agent.envoy.ads_ports import load_ads
-from rostra.agent.envoy.monitoring.health import status_of, upstreams_status
 from rostra.agent.http.admission.permissions import agent_write, holds_key_of_proxy, row_by_row
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.reading.read_headers import acl_filtered_header, anonymous
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.proxies.envoy.admin import ask_admin
+from rostra.agent.proxies.envoy.ads_ports import load_ads
+from rostra.agent.proxies.envoy.monitoring.health import status_of, upstreams_status
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.telemetry import delivery
 from rostra.mesh.fields import Json

@@ -17,13 +17,13 @@ from rostra.agent.api.connect.intention_check import local_denies
 from rostra.agent.api.connect.source_sites import linked_sites
 from rostra.agent.cluster.interface import Row
 from rostra.agent.context import Agent
-from rostra.agent.flows.flow_log import Answer
 from rostra.agent.http.admission.permissions import holds_key_of_proxy, row_by_row
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.reading.read_headers import acl_filtered_header
 from rostra.agent.http.routing import JSON_TYPE, Request, Response, Route, dump_json
 from rostra.agent.http.time_range import time_range
-from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.agent.proxies.flows.flow_log import Answer
+from rostra.agent.proxies.snapshots.upstreams import entries_in
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.views.api_json import rfc3339
 from rostra.connect_proxy.snapshot import REPORT_ROWS_MAX

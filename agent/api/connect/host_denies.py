@@ -8,10 +8,10 @@ from rostra.acl.host_deny import NAME_BYTES_MAX, HostDeny, parse_deny
 from rostra.acl.intention_marks import split_source, without_namespace
 from rostra.agent.context import Agent
 from rostra.agent.definitions.proxy_kinds import SIDECAR
-from rostra.agent.envoy.instances import Envoys
 from rostra.agent.http.admission.permissions import row_by_row
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
+from rostra.agent.proxies.envoy.instances import Envoys
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.mesh.gateways import TERMINATING
 from rostra.mesh.ineffective import odd_name

@@ -10,7 +10,7 @@ from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.agent.proxies.snapshots.upstreams import entries_in
 from rostra.mesh.entries import INTENTIONS, EntryKey, key_of, lines
 from rostra.mesh.explain import explain_call
 from rostra.mesh.fields import ERRORS_MAX, Json

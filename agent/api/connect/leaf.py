@@ -20,7 +20,7 @@ from rostra.agent.http.admission.permissions import holds_key_of_proxy, holds_ke
 from rostra.agent.http.parameters import decode_body, parameters, read_body
 from rostra.agent.http.reading.read_options import blocking_wait_s, seen_index
 from rostra.agent.http.routing import Request, Response, Route, json_response
-from rostra.agent.proxycfg.revocation import CLOSED_HASH, closed_snapshot
+from rostra.agent.proxies.snapshots.revocation import CLOSED_HASH, closed_snapshot
 from rostra.agent.views.api_json import rfc3339
 from rostra.mesh.fields import Many, Table
 from rostra.mesh.gateways import MESH

@@ -11,8 +11,8 @@ from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.parameters import read_parameters
 from rostra.agent.http.routing import Request, Response, Route, dump_json
-from rostra.agent.proxycfg.site_access import anchors_of, issuers_of, peer_intentions_of, site_of
-from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.agent.proxies.snapshots.site_access import anchors_of, issuers_of, peer_intentions_of, site_of
+from rostra.agent.proxies.snapshots.upstreams import entries_in
 from rostra.agent.views.api_json import Shape
 from rostra.connect_proxy.snapshot import Site
 from rostra.mesh.entries import MESH_KEY

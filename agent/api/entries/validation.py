@@ -9,7 +9,7 @@ from rostra.agent.entries.sliced import read_entry_in_slices
 from rostra.agent.entries.validation import errors_of_copy, errors_of_new_write
 from rostra.agent.http.parameters import note_unknown
 from rostra.agent.http.routing import Request
-from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.agent.proxies.snapshots.upstreams import entries_in
 from rostra.mesh.entries import INTENTIONS, Decoded
 from rostra.mesh.fields import (
     FieldError,

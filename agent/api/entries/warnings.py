@@ -10,8 +10,8 @@ from rostra.agent.api.site_warnings import Rows, federated_datacenters, site_war
 from rostra.agent.context import Agent
 from rostra.agent.http.routing import Request
 from rostra.agent.http.warnings import as_header
-from rostra.agent.proxycfg.subsets import Subset
-from rostra.agent.proxycfg.upstreams import entries_in
+from rostra.agent.proxies.snapshots.subsets import Subset
+from rostra.agent.proxies.snapshots.upstreams import entries_in
 from rostra.connect_proxy.mesh_tls import tls_problems
 from rostra.mesh import entries, gateways
 from rostra.mesh.entries import INTENTIONS, key_of, title

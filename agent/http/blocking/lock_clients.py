@@ -4,7 +4,7 @@ A holder keeps working for as long as its blocking query waits, and retries a fa
 either. A read of keys keeps waiting if its watch shows that it concerns no lock (`caching/known_locks.py`).
 
 A new agent does not know the leases of the previous one. Until the first barrier of a datacenter, the requests
-therefore wait only briefly, unless the start has a later deadline (`agent/restarts.py`).
+therefore wait only briefly, unless the start has a later deadline (`agent/process/restarts.py`).
 
 A frozen or restarting agent cannot fail a request. So the same holders and leases also set the timeout of systemd's
 watchdog, and decide whether the ports stay open during a restart (`holders_may_wait_s`).

@@ -6,8 +6,8 @@ from functools import cache
 from dnslib import QTYPE
 
 from bench.wide.table.steps import Cli, Dns, Http, Step
+from rostra.agent.api.routes import all_routes
 from rostra.agent.http.routing import Route, Router
-from rostra.agent.routes import all_routes
 from rostra.cli.command import Command
 from rostra.cli.main import NOUNS, commands_of
 from rostra.dns.name import Kind, parse_name, parse_zone

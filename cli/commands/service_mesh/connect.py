@@ -86,7 +86,7 @@ def _proxy_help() -> str:
 
 
 def _proxies(argv: list[str]) -> int:
-    from rostra.agent import proxies_unit
+    from rostra.agent.process import proxies_unit
 
     return proxies_unit.main(argv)
 

@@ -15,7 +15,7 @@ from rostra.runtime.process import signals, syscalls
 
 
 def _run(call: Call) -> None:
-    from rostra.agent.xds.program import altered, features_of, find_envoy, unusable
+    from rostra.agent.proxies.xds.program import altered, features_of, find_envoy, unusable
 
     proxy = call.client.get(path("agent", "service", _proxy_id(call)))
     if call["dump"]:
@@ -114,7 +114,7 @@ def _host_port(text: str) -> Json:
 
 
 def _bootstrap(call: Call, proxy: Json, features: tuple[str, ...]) -> object:
-    from rostra.agent.xds.bootstrap import Start, bootstrap
+    from rostra.agent.proxies.xds.bootstrap import Start, bootstrap
     from rostra.mesh.gateways import API, INGRESS
     from rostra.mesh.proxy_config import PROXY, usable
 

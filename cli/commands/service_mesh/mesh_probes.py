@@ -152,7 +152,7 @@ def authorization_service(at: Listener, path: str, timeout_s: float) -> Result:
         if not path:
             import asyncio
 
-            from rostra.agent.envoy.monitoring import grpc_authorization
+            from rostra.agent.proxies.envoy.monitoring import grpc_authorization
 
             with closing(_connect(at)) as connection:
                 host = connection.getpeername()[0]
@@ -387,7 +387,7 @@ def _listener_problem(name: str, at: Listener) -> Result | None:
 
     Return None if so. Otherwise return a failed or skipped test result that describes the problem.
     """
-    from rostra.agent.doctor.host import foreign_program
+    from rostra.cli.doctor.host import foreign_program
 
     pid = _owner(at)
     if pid is None and at.is_supervised:
@@ -406,7 +406,7 @@ def _owner(at: Listener) -> int | None:
 
     Return 0 if this user may not see the process, and None if nothing listens there.
     """
-    from rostra.agent.doctor.host import listeners
+    from rostra.cli.doctor.host import listeners
 
     if at.path:
         with suppress(OSError), _connect(at) as connection:

@@ -14,7 +14,7 @@ _WITHOUT_SERVERS = (
     "no server can check this token. As root or the agent's user, add -http-addr=unix://DATA_DIR/agent.sock,"
     " which needs no token"
 )
-#: The name of the routes of `agent/xds/filters/cors.py`, which lead to no service.
+#: The name of the routes of `agent/proxies/xds/filters/cors.py`, which lead to no service.
 PREFLIGHT_ROUTE = "cors_preflight"
 
 

@@ -166,7 +166,7 @@ class Host:
 
     def misses(self, domain: str) -> str:
         """Return why an application cannot resolve a name in the domain, or "" if it can."""
-        from rostra.agent.doctor.host import resolver_problem
+        from rostra.cli.doctor.host import resolver_problem
 
         return resolver_problem(domain)
 
@@ -232,7 +232,7 @@ def _target(call: Call) -> Target:
 
 
 def _ask_agent(target: Target) -> None:
-    from rostra.agent.doctor.host import agent_dns_problem
+    from rostra.cli.doctor.host import agent_dns_problem
 
     for domain in target.domains:
         if why := agent_dns_problem(target.host, target.port, domain):

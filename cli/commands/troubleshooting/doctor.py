@@ -1,6 +1,6 @@
 """`rostra doctor`: tests this host, and says how to fix each problem. The agent need not be running.
 
-The tests are in `agent/doctor/`. This module queries the agent over HTTP and prints the findings.
+The tests are in `cli/doctor/`. This module queries the agent over HTTP and prints the findings.
 """
 
 import json
@@ -29,8 +29,8 @@ from rostra.runtime.process import build
 if TYPE_CHECKING:
     from rostra.agent.cluster.access.tokens import Tokens
     from rostra.agent.config import Config
-    from rostra.agent.doctor.facts import AgentStatus, Replication, SiteStatus
-    from rostra.agent.doctor.findings import Finding
+    from rostra.cli.doctor.facts import AgentStatus, Replication, SiteStatus
+    from rostra.cli.doctor.findings import Finding
 
 #: Timeout of one request to the agent.
 ANSWER_S = 2.0
@@ -51,8 +51,8 @@ def _doctor(call: Call) -> int:
 
 def _examined(call: Call) -> int:
     from rostra.agent.config.in_force import read_configuration
-    from rostra.agent.doctor.examine import gather
-    from rostra.agent.doctor.findings import TESTS, examine
+    from rostra.cli.doctor.examine import gather
+    from rostra.cli.doctor.findings import TESTS, examine
 
     if unknown := set(call["ignore"]) - {test.name for test in TESTS}:
         raise Failed(f"-ignore: there is no test {min(unknown)!r}; the report shows the names of all tests")
@@ -111,7 +111,7 @@ def _ignored(names: list[str]) -> set[str]:
 
 
 def _result(one: Finding, *, is_ignored: bool) -> Result:
-    from rostra.agent.doctor.findings import FAULT
+    from rostra.cli.doctor.findings import FAULT
 
     if one.not_run:
         is_skipped = one.not_run.is_skipped and not is_ignored
@@ -149,7 +149,7 @@ def _ask_agent(
     config: Config, flags: Mapping[str, Any], *, is_config_assumed: bool
 ) -> tuple[AgentStatus | None, tuple[str, ...]]:
     """Return the agent's status and the Raft peers. The status is None if the agent's address is unknown."""
-    from rostra.agent.doctor.facts import AgentStatus
+    from rostra.cli.doctor.facts import AgentStatus
 
     client = _client(config, flags)
     if client is None:
@@ -204,8 +204,8 @@ def _client(config: Config, flags: Mapping[str, Any]) -> Client | None:
     not, because that variable often points to a remote server for use by other commands. For the same reason, the
     variable is not used while the agent is stopped.
     """
-    from rostra.agent.doctor.host import holder, http_address
     from rostra.agent.settings.local_socket import api_socket
+    from rostra.cli.doctor.host import holder, http_address
     from rostra.runtime.network.listeners import listens
 
     own = dict(flags)
@@ -285,7 +285,7 @@ def _with_permissions(api: AgentStatus, config: Config, client: Client, tokens: 
 
 
 def _with_conditions(api: AgentStatus, client: Client) -> AgentStatus:
-    from rostra.agent.doctor.facts import names_sick_server
+    from rostra.cli.doctor.facts import names_sick_server
 
     try:
         found = client.get(path("agent", "conditions"))["Conditions"]
@@ -310,7 +310,7 @@ def _with_refusals(api: AgentStatus, client: Client) -> AgentStatus:
 
 
 def _with_offline_status(api: AgentStatus, client: Client) -> AgentStatus:
-    from rostra.agent.doctor.facts import OfflinePart, OfflineStatus
+    from rostra.cli.doctor.facts import OfflinePart, OfflineStatus
 
     try:
         found = client.get(path("agent", "offline"))
@@ -381,7 +381,7 @@ def _with_migration(api: AgentStatus, clients: Sequence[Client]) -> AgentStatus:
 
 
 def _site_status(client: Client) -> SiteStatus:
-    from rostra.agent.doctor.facts import LinkStatus, SiteStatus
+    from rostra.cli.doctor.facts import LinkStatus, SiteStatus
 
     found = client.get(path("internal", "link-diagnosis"))
     status = found["Replication"]
@@ -404,7 +404,7 @@ def _site_status(client: Client) -> SiteStatus:
 
 
 def _replication(shown: Mapping[str, Any]) -> Replication:
-    from rostra.agent.doctor.facts import Replication
+    from rostra.cli.doctor.facts import Replication
 
     return Replication(
         shown["State"], shown["LagSeconds"] or 0.0, shown["Problem"], shown["SourceDatacenter"], "Independent" in shown

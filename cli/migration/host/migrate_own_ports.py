@@ -1,4 +1,4 @@
-"""`rostra migrate own-ports`: replaces the redirect of a fronted host. `agent/front/own_ports.py` does the rest."""
+"""`rostra migrate own-ports`: replaces the redirect of a fronted host. `agent/migration/own_ports.py` does the rest."""
 
 import json
 import os

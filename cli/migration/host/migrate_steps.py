@@ -21,7 +21,7 @@ def host_status(call: Call) -> Json:
 
 
 def run_step(call: Call, name: str, **given: object) -> Json:
-    """Make Rostra's agent run a step of `agent/front/host.py`, and return the host's new status."""
+    """Make Rostra's agent run a step of `agent/migration/host.py`, and return the host's new status."""
     return dict(call.client.decoded(call.client.put(path("agent", "migration", name), given)))
 
 
@@ -33,7 +33,7 @@ def probe_before(call: Call, service_id: str = "") -> None:
 
 @contextmanager
 def same_results(call: Call, undo: Callable[[], None], service_id: str = "") -> Iterator[None]:
-    """Probe before and after a change (`agent/front/probes.py`). Undo it if it fails, or if a result differs."""
+    """Probe before and after a change (`agent/migration/probes.py`). Undo it if it fails, or if a result differs."""
     probe_before(call, service_id)
     try:
         yield

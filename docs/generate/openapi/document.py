@@ -10,9 +10,9 @@ from docs.generate.openapi.handlers import Found, examine
 from docs.generate.openapi.schemas import ANY, BINARY, STRING, Json, Schemas, camel_case
 from docs.generate.permissions import permissions_of
 from rostra.agent.api.openapi import FILE
+from rostra.agent.api.routes import all_routes
 from rostra.agent.http.consul_api import DIFFERENCES
 from rostra.agent.http.routing import Route
-from rostra.agent.routes import all_routes
 
 INTRODUCTION = """\
 The HTTP API of a Rostra agent. It is that of Consul, with additions. docs/reference/api.md has the details.

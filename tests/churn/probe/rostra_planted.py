@@ -11,7 +11,7 @@ class Cycle:
 
 
 def plant(module: ModuleType) -> None:
-    if module.__name__ != "rostra.agent.proxycfg.leaf":
+    if module.__name__ != "rostra.agent.proxies.snapshots.leaf":
         return
     follow = module.Leaves.follow
 

@@ -17,6 +17,6 @@ LIMITED = {
     "dns/resolver.py:Resolver._draw": _OF_A_PLAN,
     "dns/resolver.py:Resolver._resolve_aliases": _OF_A_PLAN,
     "dns/datacenters.py:_merged": _OF_A_PLAN,
-    "agent/proxycfg/snapshots.py:FollowedProxy._make": "it encodes at most 4,096 endpoints per upstream (ENDPOINTS_MAX)"
+    "agent/proxies/snapshots/proxy_configs.py:FollowedProxy._make": "ENDPOINTS_MAX allows 4,096 per upstream"
     ", and the intentions of one destination and of *",
 }

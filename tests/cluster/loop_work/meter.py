@@ -131,7 +131,7 @@ def _shorten_slices(monkeypatch):
     for budget in ("rostra.runtime.concurrency.slices.BUDGET_S", "rostra.runtime.concurrency.slices.SLICE_S"):
         monkeypatch.setattr(budget, 100 * LINE_S)  # a step for each row would make the test slow
     monkeypatch.setattr("rostra.server.node.watch_queue._MARKS_AT_ONCE", 2 * ROWS)
-    monkeypatch.setattr("rostra.agent.proxycfg.watch_set.ROWS_MAX", ROWS)
+    monkeypatch.setattr("rostra.agent.proxies.snapshots.watch_set.ROWS_MAX", ROWS)
     monkeypatch.setattr("rostra.wire.transport.scheduler.FLOOD_PAUSE_S", 0.0)  # the slicing clock stands during a pause
 
 

@@ -3,7 +3,7 @@
 import re
 from dataclasses import dataclass
 
-from rostra.agent import routes
+from rostra.agent.api import routes
 from tests.cluster.loop_work.data import FIRST, PEER
 
 

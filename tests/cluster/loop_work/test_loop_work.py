@@ -17,7 +17,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from rostra.agent import routes
+from rostra.agent.api import routes
 from rostra.agent.http.admission.permissions import at_servers
 from rostra.agent.http.routing import Route, json_response
 from rostra.server.state.commands import COMMANDS

@@ -21,8 +21,8 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.http.parameters import read_parameters
-from rostra.agent.routes import all_routes
 from tests.support.processes import ProcessCluster
 from tests.support.site_pair import MANAGEMENT, SitePair
 from tests.support.waiting import eventually

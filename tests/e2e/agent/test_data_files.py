@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from rostra.agent.config import load
-from rostra.agent.doctor import startup
+from rostra.cli.doctor import startup
 from rostra.runtime.storage.data_files import classify
 from tests.support.marks import long_except
 from tests.support.processes import ROSTRA, ProcessCluster, eventually

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from rostra.agent.config import load
-from rostra.agent.doctor import startup
+from rostra.cli.doctor import startup
 from rostra.runtime.tls.secret import local_secret, local_secret_path
 from tests.support.processes import ROSTRA, Api, Done, Ports, Processes, eventually, is_alive, new_host, run, send
 

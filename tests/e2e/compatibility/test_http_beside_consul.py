@@ -21,9 +21,9 @@ from pathlib import Path
 
 import pytest
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.http.parameters import BLOCKING, EVERYWHERE, MODES
 from rostra.agent.http.routing import Route, Router
-from rostra.agent.routes import all_routes
 from tests.support.consul.differences import is_listed
 from tests.support.consul.permissions import ACLS
 from tests.support.consul.scripted_requests import (

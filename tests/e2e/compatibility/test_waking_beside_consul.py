@@ -16,7 +16,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from rostra.agent.routes import all_routes
+from rostra.agent.api.routes import all_routes
 from tests.support.consul.differences import IN_MANUAL, MINOR
 from tests.support.consul.permissions import ACLS
 from tests.support.processes import new_host

@@ -16,12 +16,12 @@ from typing import Any
 import pytest
 from h2.connection import H2Connection
 
-from rostra.agent.envoy.ads import HELLO_S, STREAMS_MAX, UNAUTHENTICATED_MAX
-from rostra.agent.envoy.monitoring.sidecar_health import OUTDATED_PART
-from rostra.agent.xds.bootstrap import DELIVERS_BYTES
-from rostra.agent.xds.program import find_envoy
-from rostra.agent.xds.shapes import address, tcp_proxy
-from rostra.agent.xds.upstreams.clusters import assignment
+from rostra.agent.proxies.envoy.ads import HELLO_S, STREAMS_MAX, UNAUTHENTICATED_MAX
+from rostra.agent.proxies.envoy.monitoring.sidecar_health import OUTDATED_PART
+from rostra.agent.proxies.xds.bootstrap import DELIVERS_BYTES
+from rostra.agent.proxies.xds.program import find_envoy
+from rostra.agent.proxies.xds.shapes import address, tcp_proxy
+from rostra.agent.proxies.xds.upstreams.clusters import assignment
 from rostra.connect_proxy.snapshot import Endpoint
 from tests.support.hosts.tls import tls
 from tests.support.mesh_entries import all_http, entry, intentions

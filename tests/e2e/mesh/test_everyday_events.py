@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from rostra.agent.envoy.supervision.process import SHORT_DRAIN_S, SHORT_END_S
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.envoy.supervision.process import SHORT_DRAIN_S, SHORT_END_S
+from rostra.agent.proxies.xds.program import find_envoy
 from tests.support.combinations import Caller, Mesh, Selection
 from tests.support.everyday_traffic import Calls, GrpcEcho, Held
 from tests.support.mesh_entries import entry

@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from rostra.agent.envoy.supervision.succession import DRAINING_MAX
+from rostra.agent.proxies.envoy.supervision.succession import DRAINING_MAX
 from tests.support.mesh_entries import entry, intentions
 from tests.support.processes import ROSTRA, eventually, free_port, new_host
 from tests.support.traffic import (

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from tests.support.mesh_entries import entry
 from tests.support.processes import eventually, free_port, new_host
 from tests.support.traffic import caller, needs_envoy, status, write

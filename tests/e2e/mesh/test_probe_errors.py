@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from rostra.agent.xds.chain_matchers import selecting
-from rostra.agent.xds.filters.application_probe import refusal
-from rostra.agent.xds.program import find_envoy
-from rostra.agent.xds.shapes import Own, address, extension
+from rostra.agent.proxies.xds.chain_matchers import selecting
+from rostra.agent.proxies.xds.filters.application_probe import refusal
+from rostra.agent.proxies.xds.program import find_envoy
+from rostra.agent.proxies.xds.shapes import Own, address, extension
 from rostra.connect_proxy.snapshot import Address
 from tests.programs.isolation import isolated_network
 from tests.support.mesh.tcp_paths import ENGINES, Greeter, TcpPaths, greeting

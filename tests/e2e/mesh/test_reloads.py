@@ -7,8 +7,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from rostra.agent.envoy.supervision.succession import DRAINING_MAX
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.envoy.supervision.succession import DRAINING_MAX
+from rostra.agent.proxies.xds.program import find_envoy
 from tests.support.processes import (
     ROSTRA,
     EchoServer,
@@ -36,7 +36,9 @@ class Host:
         (directory / "bin").mkdir()
         (directory / "pyvenv.cfg").touch()
         program = directory / "bin/rostra"
-        program.write_text("import sys\nfrom rostra.agent.proxies_unit import main\nsys.exit(main(sys.argv[1:]))")
+        program.write_text(
+            "import sys\nfrom rostra.agent.process.proxies_unit import main\nsys.exit(main(sys.argv[1:]))"
+        )
         self.install("true")
         data = directory / "data"
         host = new_host()

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from rostra.agent.envoy.admin import ask_admin
+from rostra.agent.proxies.envoy.admin import ask_admin
 from tests.support.mesh_entries import entry
 from tests.support.processes import eventually, free_port
 from tests.support.traffic import ONE_THREAD, App, needs_envoy, reaches, serve, write

@@ -4,8 +4,8 @@ from itertools import count
 
 import pytest
 
-from rostra.agent.envoy.admin import ask_admin
-from rostra.agent.envoy.supervision import process
+from rostra.agent.proxies.envoy.admin import ask_admin
+from rostra.agent.proxies.envoy.supervision import process
 from tests.support.mesh_entries import entry
 from tests.support.traffic import ONE_THREAD, App, needs_envoy, serve, write
 from tests.support.waiting import eventually

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from rostra.connect import Service
 from tests.support.acl.grants import Grant, _numbers, acl_flag, rules
 from tests.support.mesh.connections import echoes_over_tls

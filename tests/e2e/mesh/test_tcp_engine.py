@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rostra.agent.envoy.admin import ask_admin
+from rostra.agent.proxies.envoy.admin import ask_admin
 from tests.support.acl.grants import Grant, acl_flag
 from tests.support.mesh.connections import gets_closed
 from tests.support.mesh_entries import entry

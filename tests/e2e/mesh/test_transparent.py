@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.xds.program import user_ids
+from rostra.agent.proxies.xds.program import user_ids
 from tests.support.isolation import in_namespace, inside
 from tests.support.mesh_entries import all_http, entry, intentions
 from tests.support.processes import ROSTRA, Done, Processes, eventually, run

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from rostra.agent.front.host import has_direct_connections
+from rostra.agent.migration.host import has_direct_connections
 from rostra.cli.firewall import migrate_redirect as network
 from rostra.runtime.migration.front import Port
 from tests.support.migration.host import is_redirected

@@ -15,5 +15,5 @@ def test_agent_and_server_do_not_import_the_migration(processes: Processes) -> N
     assert agent.api.get("/v1/operator/migration").json()["Phase"] == "none"
     imported = {line.rpartition(" ")[2] for line in agent.process.log.splitlines() if "import time:" in line}
     assert {"rostra.server.methods.migration", "rostra.agent.api.copied"} <= imported
-    packages = ("rostra.server.migration.", "rostra.agent.front.", "rostra.cli.migration.")
+    packages = ("rostra.server.migration.", "rostra.agent.migration.", "rostra.cli.migration.")
     assert [name for name in imported if name.startswith(packages)] == []

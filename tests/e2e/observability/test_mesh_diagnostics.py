@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from rostra.agent.xds.program import user_ids
+from rostra.agent.proxies.xds.program import user_ids
 from rostra.cli.main import main
 from tests.support.hosts.doctor import write_certificate
 from tests.support.mesh_entries import entry, intentions, permission

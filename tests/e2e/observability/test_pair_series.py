@@ -2,7 +2,7 @@
 
 import pytest
 
-from rostra.agent.flows.pair_metrics import SERIES_MAX
+from rostra.agent.proxies.flows.pair_metrics import SERIES_MAX
 from tests.support.processes import Processes, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]

@@ -37,9 +37,12 @@ FIELDS = """
 import dataclasses, json
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.definitions.schema import SERVICE
-from rostra.agent.proxies.supervisor import Wanted
 from rostra.mesh.entries import KINDS
 from rostra.server.state.engine.rows import CheckRow, ServiceRow
+try:
+    from rostra.agent.proxies.supervision.supervisor import Wanted
+except ModuleNotFoundError:  # 0.7.0
+    from rostra.agent.proxies.supervisor import Wanted
 
 def paths(prefix, schema):
     yield prefix

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from tests.support.mesh.edge import rule
 from tests.support.mesh_entries import entry
 from tests.support.processes import EchoServer, ProcessCluster, eventually, free_port

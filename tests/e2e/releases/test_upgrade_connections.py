@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from tests.support.mesh_entries import entry
 from tests.support.processes import EchoServer, eventually, free_port, new_host
 from tests.support.releases import VERSIONS, release

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from rostra.wire.conventions.link_routing import LINK_REQUEST_NAME
 from tests.support.gateway_sites import connected, export, gateway, peer, web
 from tests.support.processes import (

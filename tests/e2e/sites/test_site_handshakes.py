@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from rostra.acl.permission import HttpIntention
-from rostra.agent.flows.lines import Lines
-from rostra.agent.xds.program import find_envoy
-from rostra.agent.xds.resources import Compiler
-from rostra.agent.xds.shapes import LISTENERS, ROUTES, SECRETS
-from rostra.agent.xds.tls import to_mesh
-from rostra.agent.xds.traffic import Inbound, Setting, Traffic
+from rostra.agent.proxies.flows.lines import Lines
+from rostra.agent.proxies.xds.program import find_envoy
+from rostra.agent.proxies.xds.resources import Compiler
+from rostra.agent.proxies.xds.shapes import LISTENERS, ROUTES, SECRETS
+from rostra.agent.proxies.xds.tls import to_mesh
+from rostra.agent.proxies.xds.traffic import Inbound, Setting, Traffic
 from rostra.connect_proxy.snapshot import Address, Leaf, ProxySnapshot, Site
 from tests.support.mesh_certs import LeafPair, service_uri
 from tests.support.ports import kept_port

@@ -17,8 +17,8 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import ResponseReceived
 
-from rostra.agent.xds.program import find_envoy
-from rostra.agent.xds.shapes import address
+from rostra.agent.proxies.xds.program import find_envoy
+from rostra.agent.proxies.xds.shapes import address
 from rostra.mesh.gateways import API
 from tests.support.mesh.jwt import KEY, bearer, local_keys, requiring
 from tests.support.mesh.static_envoy import CA, HOSTS, SIDECAR, compiled_for, static_config

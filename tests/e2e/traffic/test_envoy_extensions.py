@@ -7,7 +7,7 @@ from http.client import HTTPConnection
 
 import pytest
 
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from tests.support.authorization_server import AuthorizationServer
 from tests.support.mesh.extensions import authorization, defaults, is_unanswered
 from tests.support.mesh_entries import entry, intentions

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from tests.support.authorization_server import AuthorizationServer
 from tests.support.mesh.extensions import authorization, defaults, is_unanswered, problems, script
 from tests.support.mesh.jwt import KEY, bearer, local_keys

@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 
-from rostra.agent.xds import shapes
-from rostra.agent.xds.authorization import headers
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds import shapes
+from rostra.agent.proxies.xds.authorization import headers
+from rostra.agent.proxies.xds.program import find_envoy
 from tests.support.processes import eventually
 from tests.support.traffic import needs_envoy
 

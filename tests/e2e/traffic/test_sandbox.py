@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from rostra.agent.xds.shapes import address, extension
+from rostra.agent.proxies.xds.shapes import address, extension
 from tests.support.mesh.extensions import defaults, problems, script
 from tests.support.processes import eventually, free_port
 from tests.support.sandbox import deny_write_execute, has_core_dumps_disabled, needs_mdwe

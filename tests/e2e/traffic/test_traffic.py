@@ -19,7 +19,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from rostra.agent.xds.program import features_of, find_envoy
+from rostra.agent.proxies.xds.program import features_of, find_envoy
 from tests.support.mesh_entries import all_http, entry, intentions, permission
 from tests.support.processes import Agent, EchoServer, Processes, eventually, free_port
 from tests.support.traffic import (

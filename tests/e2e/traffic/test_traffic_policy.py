@@ -18,7 +18,7 @@ import pytest
 from rostra.acl.headers import is_merged
 from rostra.acl.intention import decide
 from rostra.acl.permission import HttpRequest, decide_request
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from rostra.mesh.entries import INTENTIONS
 from rostra.mesh.ineffective import ineffective
 from rostra.mesh.kinds.intentions import intentions_of

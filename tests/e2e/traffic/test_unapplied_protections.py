@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import jwt
 import pytest
 
-from rostra.agent.xds.program import find_envoy
+from rostra.agent.proxies.xds.program import find_envoy
 from tests.support.mesh.extensions import is_unanswered
 from tests.support.mesh_entries import all_http, entry, intentions, permission
 from tests.support.processes import REPO, eventually, free_port, new_host

@@ -24,7 +24,7 @@ from typing import Any
 
 from rostra.agent.cluster.caching import row_set
 from rostra.agent.cluster.sites import remote_results
-from rostra.agent.front import home
+from rostra.agent.migration import home
 from rostra.runtime.concurrency import slices
 from rostra.runtime.observability import log as logging
 from rostra.server.backup import rebuild

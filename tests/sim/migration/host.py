@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
-from rostra.agent.front.home import Home
 from rostra.agent.http.routing import Response
+from rostra.agent.migration.home import Home
 from rostra.server.state.transfer.migration import PhaseRow, phase_of
 from rostra.wire.caller import ANONYMOUS
 from rostra.wire.errors import NoLeader, RostraError, Timeout

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.config import SETTINGS
-from rostra.agent.routes import all_routes
 from tests.sim.system import automatic_actions
 from tests.support.generated import requests, settings
 from tests.support.modules import run_module

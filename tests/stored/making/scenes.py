@@ -55,7 +55,7 @@ LOCAL_READS = ("agent/services", "agent/checks")
 
 _ATTACH = """
 import dataclasses, json, sys
-from rostra.agent.front.attachment import Attachment
+from rostra.agent.migration.attachment import Attachment
 attachment = Attachment("http://127.0.1.9:8500", "host-token", service_tokens={"web": "a"}, check_tokens={"ttl": "b"})
 print(json.dumps(dataclasses.asdict(attachment)))
 """

@@ -5,7 +5,7 @@ import time
 from typing import Any
 
 from rostra.agent.config import load
-from rostra.agent.doctor.facts import (
+from rostra.cli.doctor.facts import (
     AgentStatus,
     Certificate,
     Disk,

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from rostra.agent.proxycfg.sites import Sites
-from rostra.agent.proxycfg.upstreams import resolve, with_defaults
+from rostra.agent.proxies.snapshots.sites import Sites
+from rostra.agent.proxies.snapshots.upstreams import resolve, with_defaults
 from rostra.connect_proxy.snapshot import Upstream
 from rostra.mesh.chain import Options, chain_part
 from rostra.mesh.entries import decode, key_of

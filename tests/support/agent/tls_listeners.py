@@ -6,7 +6,7 @@ import ssl
 from types import SimpleNamespace
 from typing import Any
 
-from rostra.agent.envoy.ads_ports import AdsPorts
+from rostra.agent.proxies.envoy.ads_ports import AdsPorts
 from tests.support.api.server import make_api
 
 

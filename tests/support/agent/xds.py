@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from rostra.agent.xds.traffic import Outbound
+from rostra.agent.proxies.xds.traffic import Outbound
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot
 from rostra.mesh.chain import Options, compile_chain
 from tests.support.mesh_entries import by_key

@@ -10,12 +10,12 @@ import orjson
 from rostra.agent.api.agent.services import ROUTES
 from rostra.agent.api.connect import leaf
 from rostra.agent.cluster.caching.cache import Results
-from rostra.agent.envoy.instances import Envoys
 from rostra.agent.http.blocking.driver import run_handler
 from rostra.agent.http.errors import error_response
 from rostra.agent.http.routing import Request, Response, Router
-from rostra.agent.proxycfg.leaf import Leaves
-from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.proxies.envoy.instances import Envoys
+from rostra.agent.proxies.snapshots.leaf import Leaves
+from rostra.agent.proxies.snapshots.proxy_configs import ProxyConfigs
 from rostra.agent.registration.local import LocalAgent
 from tests.support.partial_agent import partial_agent
 from tests.support.store_servers import StoreServers

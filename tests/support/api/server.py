@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.http.routing import Route
 from rostra.agent.http.server.app import HttpServer
-from rostra.agent.routes import all_routes
 from rostra.server.state.discovery.catalog import Register
 from tests.support.partial_agent import partial_agent
 from tests.support.store_servers import StoreServers

@@ -7,13 +7,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.cluster.access.authorizers import AgentAuthorizers
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.sites.datacenters import Datacenters
 from rostra.agent.config import Config
 from rostra.agent.context import CurrentConfig
 from rostra.agent.http.server.app import HttpServer
-from rostra.agent.routes import all_routes
 from rostra.server.state.federation.link import FAILING, SetLink
 from tests.support.api.server import Api
 from tests.support.partial_agent import partial_agent

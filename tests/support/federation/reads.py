@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.cluster.sites.datacenters import Datacenters
 from rostra.agent.http.server.app import HttpServer
-from rostra.agent.routes import all_routes
 from rostra.server.federation.reads import last_known, outbound_watches
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.discovery.health import ServiceInstances

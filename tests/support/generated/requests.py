@@ -14,8 +14,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.http.routing import Route, Router
-from rostra.agent.routes import all_routes
 from tests.support.consul.scripted_requests import Scripted, requests
 from tests.support.generated import jwt
 

@@ -8,14 +8,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from rostra.agent.proxycfg.destinations import endpoints_by_subset, upstreams_by_address
-from rostra.agent.proxycfg.sites import Sites
-from rostra.agent.xds import protos
-from rostra.agent.xds.bootstrap import Start, bootstrap
-from rostra.agent.xds.program import find_envoy
-from rostra.agent.xds.resources import Compiler
-from rostra.agent.xds.shapes import CLUSTERS, ENDPOINTS, EXTENSIONS, LISTENERS, ROUTES, SECRETS, Compiled
-from rostra.agent.xds.traffic import Inbound, Linked, Outbound, Setting, Traffic
+from rostra.agent.proxies.snapshots.destinations import endpoints_by_subset, upstreams_by_address
+from rostra.agent.proxies.snapshots.sites import Sites
+from rostra.agent.proxies.xds import protos
+from rostra.agent.proxies.xds.bootstrap import Start, bootstrap
+from rostra.agent.proxies.xds.program import find_envoy
+from rostra.agent.proxies.xds.resources import Compiler
+from rostra.agent.proxies.xds.shapes import CLUSTERS, ENDPOINTS, EXTENSIONS, LISTENERS, ROUTES, SECRETS, Compiled
+from rostra.agent.proxies.xds.traffic import Inbound, Linked, Outbound, Setting, Traffic
 from rostra.connect_proxy.snapshot import Address, Endpoint, Leaf, ProxySnapshot
 from rostra.mesh import gateways, proxy_config
 from rostra.mesh.chain import Options, compile_chain, protocol_of

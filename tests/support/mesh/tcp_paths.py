@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from rostra.agent.xds.program import VERSIONS, find_envoy
-from rostra.agent.xds.shapes import some
+from rostra.agent.proxies.xds.program import VERSIONS, find_envoy
+from rostra.agent.proxies.xds.shapes import some
 from rostra.runtime.network.listeners import tcp_listeners
 from tests.support import gateway_sites
 from tests.support.mesh_entries import entry

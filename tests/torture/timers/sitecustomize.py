@@ -29,10 +29,16 @@ SHORTENED = {
         "Limits": lambda limits: partial(limits, snapshot_log_bytes=2 << 20, segment_bytes=1 << 20)
     },
     "rostra.server.ca.settings": {"_HOUR_S": lambda _: 60},  # the shortest LeafCertTTL
-    "rostra.agent.proxycfg.leaf": {"EARLY_RENEWAL_MIN_MS": lambda _: 60_000, "ROOT_CHANGE_SPREAD_S": lambda _: 5.0},
-    "rostra.agent.envoy.supervision.process": {"DRAIN_S": lambda _: 90},
+    "rostra.agent.proxies.snapshots.leaf": {
+        "EARLY_RENEWAL_MIN_MS": lambda _: 60_000,
+        "ROOT_CHANGE_SPREAD_S": lambda _: 5.0,
+    },
+    "rostra.agent.proxies.envoy.supervision.process": {"DRAIN_S": lambda _: 90},
     "rostra.connect_proxy.hot_restart": {"DRAIN_S": lambda _: 15.0},
 }
+# The names in 0.7.0.
+SHORTENED["rostra.agent.proxycfg.leaf"] = SHORTENED["rostra.agent.proxies.snapshots.leaf"]
+SHORTENED["rostra.agent.envoy.supervision.process"] = SHORTENED["rostra.agent.proxies.envoy.supervision.process"]
 
 
 class Shortener:

@@ -6,8 +6,14 @@ from contextlib import ExitStack
 
 import pytest
 
-from rostra.agent import companion_units
-from rostra.agent.companion_units import PROXIES_FILE, PROXIES_LOCK, SERVER_MARK, note_server_unit, wait_for_units
+from rostra.agent.proxies.supervision import companion_units
+from rostra.agent.proxies.supervision.companion_units import (
+    PROXIES_FILE,
+    PROXIES_LOCK,
+    SERVER_MARK,
+    note_server_unit,
+    wait_for_units,
+)
 from rostra.runtime.storage.data_directory import DataDirectory
 
 

@@ -9,9 +9,9 @@ import pytest
 from rostra.agent.cluster.contact import HOLD_S
 from rostra.agent.config import load
 from rostra.agent.config.ignored import IGNORED
-from rostra.agent.doctor.facts import Facts
-from rostra.agent.doctor.findings import FAULT, HEALTHY, examine
 from rostra.agent.views.dns_source import dns_config
+from rostra.cli.doctor.facts import Facts
+from rostra.cli.doctor.findings import FAULT, HEALTHY, examine
 from tests.support.agent.config import error_of, nested, of
 
 UUID = "11111111-2222-3333-4444-555555555555"

@@ -12,11 +12,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from rostra.agent import reload
 from rostra.agent.config import ConfigErrors, load
 from rostra.agent.config.tls import GRPC, HTTPS
 from rostra.agent.context import CurrentConfig
-from rostra.agent.listener_tls import ListenerTls
+from rostra.agent.process import reload
+from rostra.agent.wiring.listener_tls import ListenerTls
 from rostra.cli.main import main
 from rostra.runtime.tls.https import HttpsFiles
 

@@ -8,13 +8,13 @@ from msgspec.structs import replace
 
 from rostra.acl.intention import KEEP
 from rostra.acl.permission import HttpIntention
-from rostra.agent.proxies import connection_rules
-from rostra.agent.proxies.connection_rules import FORGET_S, Authorizer, Cause, Configuration, parse_reports
+from rostra.agent.proxies.supervision import connection_rules
+from rostra.agent.proxies.supervision.connection_rules import FORGET_S, Authorizer, Cause, Configuration, parse_reports
+from rostra.agent.proxies.xds import protos
+from rostra.agent.proxies.xds.filters.open_connections import Chain, protections_of
+from rostra.agent.proxies.xds.resources import Compiler
+from rostra.agent.proxies.xds.traffic import Inbound, Setting, Traffic
 from rostra.agent.registration.proxy_choice import divide, with_tcp_engine
-from rostra.agent.xds import protos
-from rostra.agent.xds.filters.open_connections import Chain, protections_of
-from rostra.agent.xds.resources import Compiler
-from rostra.agent.xds.traffic import Inbound, Setting, Traffic
 from rostra.connect_proxy.hot_restart import DRAIN_S
 from rostra.connect_proxy.snapshot import Address, Leaf, NamedPort, ProxySnapshot, Site, port_server_name
 

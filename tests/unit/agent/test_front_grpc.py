@@ -5,9 +5,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from rostra.agent.front import grpc_ports
-from rostra.agent.front.attachment import Attachment
-from rostra.agent.front.services import FollowedServices
+from rostra.agent.migration import grpc_ports
+from rostra.agent.migration.attachment import Attachment
+from rostra.agent.migration.services import FollowedServices
 from rostra.agent.settings.table import Config
 from rostra.runtime.migration.front import Port, with_grpc
 from rostra.wire.errors import Conflict

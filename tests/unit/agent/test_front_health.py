@@ -7,10 +7,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from rostra.agent.front import services
-from rostra.agent.front.attachment import Attachment
-from rostra.agent.front.consul import ConsulAgent, tls_context
-from rostra.agent.front.host import FAILED_PROBES_MAX, Liveness
+from rostra.agent.migration import services
+from rostra.agent.migration.attachment import Attachment
+from rostra.agent.migration.consul import ConsulAgent, tls_context
+from rostra.agent.migration.host import FAILED_PROBES_MAX, Liveness
 from rostra.agent.registration.local import LocalAgent
 from tests.support.ports import kept_port
 

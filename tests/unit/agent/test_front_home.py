@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from rostra.agent.front import home
-from rostra.agent.front.home import Home, Indexes
 from rostra.agent.http.routing import Request, Response
+from rostra.agent.migration import home
+from rostra.agent.migration.home import Home, Indexes
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.server.state.transfer.migration import CUTTING_OVER, FOLLOWING, WRITING_BEHIND, PhaseRow
 from rostra.wire.errors import NoLeader, Timeout

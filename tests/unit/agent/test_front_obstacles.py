@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from rostra.agent.front.attachment import Attachment
+from rostra.agent.migration.attachment import Attachment
 from rostra.runtime.migration.front_obstacles import of_proxies, of_settings
 
 

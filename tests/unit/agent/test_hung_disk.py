@@ -14,7 +14,7 @@ from rostra.acl.host_deny import HostDeny
 from rostra.agent.checks import script
 from rostra.agent.checks.spec import CheckSpec
 from rostra.agent.cluster.access.tokens import Tokens
-from rostra.agent.proxycfg.host_denies import HostDenies
+from rostra.agent.proxies.snapshots.host_denies import HostDenies
 from rostra.agent.registration import local_files
 from rostra.agent.registration.local import LocalAgent
 from rostra.runtime.observability import conditions

@@ -8,7 +8,7 @@ import pytest
 from rostra.agent.config import load
 from rostra.agent.config.tolerated import record_tolerated
 from rostra.agent.definitions.definition import parse_check
-from rostra.agent.migrations import make_private, migrate
+from rostra.agent.process.file_upgrades import make_private, migrate
 from rostra.agent.registration.local_files import Files, path_of
 from rostra.agent.registration.wal import WriteAheadLog, write_whole
 from rostra.runtime.storage.data_directory import DataDirectory

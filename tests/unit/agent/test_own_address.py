@@ -7,7 +7,7 @@ import pytest
 
 from rostra.agent.config import Config, ConfigErrors
 from rostra.agent.config.problems import Problem
-from rostra.agent.own_address import GRACE_S, AddressWatch
+from rostra.agent.process.own_address import GRACE_S, AddressWatch
 from rostra.runtime.observability import conditions
 
 OLD = "192.0.2.201"

@@ -9,8 +9,8 @@ import pytest
 
 from rostra.agent.config import Config, load
 from rostra.agent.context import CurrentConfig
+from rostra.agent.process.reload import Reload
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.reload import Reload
 from rostra.runtime.observability import conditions
 from rostra.wire.errors import BadRequest, Conflict
 

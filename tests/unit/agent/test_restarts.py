@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rostra.agent.config import Config
-from rostra.agent.restarts import clients_may_wait_s, note_deadline
+from rostra.agent.process.restarts import clients_may_wait_s, note_deadline
 from rostra.runtime.process.stored_sockets import STARTUP_S
 from rostra.runtime.storage.data_directory import LOCK_PID_BYTES, DataDirectory
 from rostra.wire.conventions.lock_timing import RESTART_S

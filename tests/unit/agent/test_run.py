@@ -20,7 +20,7 @@ def printed(code: str) -> str:
 
 def test_an_agent_with_all_its_routes_does_not_load_what_it_does_not_use() -> None:
     code = """
-from rostra.agent.routes import all_routes
+from rostra.agent.api.routes import all_routes
 all_routes()
 unused = "tarfile ctypes lark re2 h2 grpclib"
 unused += " rostra.connect_proxy.relay rostra.server.state.commands rostra.server.node.server_node"

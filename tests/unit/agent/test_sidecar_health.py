@@ -1,7 +1,7 @@
 import asyncio
 from types import SimpleNamespace
 
-from rostra.agent.envoy.monitoring import sidecar_health
+from rostra.agent.proxies.envoy.monitoring import sidecar_health
 from tests.support.waiting import eventually
 
 

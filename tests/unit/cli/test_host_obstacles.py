@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from rostra.agent.envoy.supervision import short_drain
+from rostra.agent.proxies.envoy.supervision import short_drain
 from rostra.cli.firewall import kernel_sockets, migrate_redirect
 from rostra.cli.migration.host import migrate_drain, migrate_front
 from rostra.runtime.migration.front import Port

@@ -4,7 +4,7 @@ import ssl
 
 import pytest
 
-from rostra.agent.proxycfg.site_access import anchors_of, site_of
+from rostra.agent.proxies.snapshots.site_access import anchors_of, site_of
 from rostra.connect_proxy.snapshot import Rule
 from rostra.runtime.tls.anchors import pooled_anchors
 from tests.support.mesh.connections import echoes_over_tls

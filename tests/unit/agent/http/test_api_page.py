@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from docs.generate.api_page import BEGIN, MEANINGS, PAGE, tables, told
+from rostra.agent.api.routes import all_routes
 from rostra.agent.http.routing import Route
-from rostra.agent.routes import all_routes
 from rostra.server.state.mesh.ca import SetRoot
 from tests.support.api.samples import ROOT
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 
 from docs.generate.consul_api_page import PAGE, generated
-from rostra.agent.api_differences import CLIENTS_MAX, OTHERS, ApiDifferences
+from rostra.agent.api.routes import all_routes
 from rostra.agent.config import Config, ConfigErrors, load
 from rostra.agent.http.consul_api import DIFFERENCES
 from rostra.agent.registration.local import LocalAgent
-from rostra.agent.routes import all_routes
+from rostra.agent.views.api_differences import CLIENTS_MAX, OTHERS, ApiDifferences
 from rostra.runtime.consul_version import consul_api_for
 from tests.support.acl_cluster import MANAGEMENT_TOKEN, acl_cluster, manage
 

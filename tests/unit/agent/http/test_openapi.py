@@ -9,7 +9,7 @@ from docs.generate.openapi import parameters
 from docs.generate.openapi.document import generated
 from docs.generate.openapi.handlers import HEADER, examine
 from rostra.agent.api.openapi import FILE
-from rostra.agent.routes import all_routes
+from rostra.agent.api.routes import all_routes
 from rostra.cli.main import main
 from tests.replay.described import description, problems
 

@@ -4,11 +4,11 @@ import re
 
 import pytest
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.definitions import types
 from rostra.agent.definitions.fields import given
 from rostra.agent.definitions.schema import fields
 from rostra.agent.definitions.types import DecodeError
-from rostra.agent.routes import all_routes
 from rostra.mesh.fields import Many, MapOf, Table
 
 NODE = {"Node": "n9", "Address": "10.9.0.1"}

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from rostra.agent.routes import all_routes
+from rostra.agent.api.routes import all_routes
 
 WRITES = [route for route in all_routes() if route.method in ("PUT", "DELETE") and route.root != "only"]
 

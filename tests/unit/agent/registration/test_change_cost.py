@@ -13,10 +13,10 @@ import pytest
 
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.cluster.interface import Delta
-from rostra.agent.envoy.instances import Envoys
-from rostra.agent.proxies.sidecars import Sidecars
-from rostra.agent.proxycfg.leaf import Leaves
-from rostra.agent.proxycfg.snapshots import ProxyConfigs
+from rostra.agent.proxies.envoy.instances import Envoys
+from rostra.agent.proxies.snapshots.leaf import Leaves
+from rostra.agent.proxies.snapshots.proxy_configs import ProxyConfigs
+from rostra.agent.proxies.supervision.sidecars import Sidecars
 from rostra.agent.registration import local as local_module
 from rostra.agent.registration.anti_entropy import AntiEntropy
 from rostra.agent.registration.local import LocalAgent

@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 import pytest
 
-from rostra.agent.proxycfg.subsets import Subset
+from rostra.agent.proxies.snapshots.subsets import Subset
 from rostra.agent.views.tag_holds import query_selection, seen_by
 from rostra.server.state.discovery.catalog import Register
 from rostra.server.state.discovery.health import ServiceInstances

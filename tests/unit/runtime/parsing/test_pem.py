@@ -7,7 +7,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
-from rostra.agent.envoy.credentials.file_watches import CA, PAIR, checked
+from rostra.agent.proxies.envoy.credentials.file_watches import CA, PAIR, checked
 from rostra.runtime.clients.client_settings import tls_context
 from rostra.runtime.clients.key_pairs import load_key_pair
 from rostra.runtime.parsing import pem

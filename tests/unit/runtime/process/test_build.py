@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rostra.agent.doctor import examine
+from rostra.cli.doctor import examine
 from rostra.runtime.process import build
 
 OLD = {"revision": 1, "id": "0a", "python": "3.14.1", "openssl": "3.6.0"}
@@ -36,7 +36,7 @@ def test_bundle_is_found_beside_the_interpreter_and_advice_does_not_name_pip(ins
 import sys
 sys.executable = {str(installed / "bin/python")!r}
 from rostra.agent.cluster.clouds import how_to_get_sdk
-from rostra.agent.xds.program import HOW_TO_GET
+from rostra.agent.proxies.xds.program import HOW_TO_GET
 from rostra.cli.main import main
 main(["version"])
 print(HOW_TO_GET, how_to_get_sdk("aws"))

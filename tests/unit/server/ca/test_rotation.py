@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from rostra.agent.proxies.trust_report import some_of_each
-from rostra.agent.proxycfg.leaf import Leaf, renewal_at_ms
+from rostra.agent.proxies.snapshots.leaf import Leaf, renewal_at_ms
+from rostra.agent.proxies.supervision.trust_report import some_of_each
 from rostra.runtime.tls.csr import create_csr
 from rostra.server.ca import issue, rotation
 from rostra.server.ca.providers import new_provider

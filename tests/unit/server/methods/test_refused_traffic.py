@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from rostra.acl.authorizer import EVERYTHING
-from rostra.agent.xds import invalid_matches
+from rostra.agent.proxies.xds import invalid_matches
 from rostra.mesh.proxy_limits import OF_CAPACITY
 from rostra.server.methods.node_reports import KEPT_S, ROWS_MAX, checked_problems
 from rostra.server.methods.refused_traffic import ProxyReports, describes_refusal

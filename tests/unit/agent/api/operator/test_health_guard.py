@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any
 
-from rostra.agent.proxycfg.subsets import Subset
+from rostra.agent.proxies.snapshots.subsets import Subset
 from rostra.cli.main import main
 from rostra.server.state.discovery.health import ServiceInstances
 from tests.support.api.health_guard import held, report

@@ -4,6 +4,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.config import Config
 from rostra.agent.http.admission.rate_limit import (
     BURST_S,
@@ -16,7 +17,6 @@ from rostra.agent.http.admission.rate_limit import (
     kind_of,
 )
 from rostra.agent.http.routing import Request, Router
-from rostra.agent.routes import all_routes
 from tests.support.api.server import make_api
 from tests.support.waiting import eventually
 

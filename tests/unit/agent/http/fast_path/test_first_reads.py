@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from rostra.agent.api.routes import all_routes
 from rostra.agent.config import Config
 from rostra.agent.http.reading.reads import Reads
-from rostra.agent.routes import all_routes
 from rostra.server.state.key_value.kv import SetKey
 from rostra.wire.errors import Denied, NoLeader
 from rostra.wire.transport.scheduler import get_scheduler

@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 
 from rostra.agent.api import catalog, health
 from rostra.agent.api.agent import dns
+from rostra.agent.api.routes import all_routes
 from rostra.agent.cluster.caching.cache import Results
 from rostra.agent.config import Config
 from rostra.agent.context import Agent, CurrentConfig
 from rostra.agent.http.blocking.driver import run_handler
 from rostra.agent.http.routing import Request, Router, load_json
-from rostra.agent.routes import all_routes
 from rostra.agent.views.dns_source import CatalogSource, dns_config
 from rostra.dns.answer import plan_texts
 from rostra.dns.message import encode_host

@@ -83,7 +83,7 @@ def test_invalid_setup_gives_one_line_error(flag: str, said: str, rostra_cli: An
 
 def test_nothing_is_written_where_no_agent_answers(rostra_cli: Any, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setattr("rostra.cli.commands.setup.dns.Host", lambda _root: Booted(tmp_path, "dnsmasq"))
-    monkeypatch.setattr("rostra.agent.doctor.host.DNS_S", 0.01)
+    monkeypatch.setattr("rostra.cli.doctor.host.DNS_S", 0.01)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
         done = rostra_cli("dns", "setup", "-apply", "-domain=consul", f"-dns-addr=127.0.0.1:{silent.getsockname()[1]}")

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from rostra.agent.config import in_force
-from rostra.agent.doctor import host
-from rostra.agent.doctor.facts import Process
 from rostra.cli.commands.troubleshooting import doctor
+from rostra.cli.doctor import host
+from rostra.cli.doctor.facts import Process
 from rostra.runtime.tls.secret import generate_secret
 from tests.support.ports import kept_port
 

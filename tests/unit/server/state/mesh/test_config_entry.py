@@ -10,7 +10,7 @@ import pytest
 
 from rostra.acl.intention import decide
 from rostra.acl.permission import HttpRequest, decide_request
-from rostra.agent.proxycfg.snapshots import in_order, rule_of
+from rostra.agent.proxies.snapshots.proxy_configs import in_order, rule_of
 from rostra.connect_proxy import inbound
 from rostra.connect_proxy.snapshot import Leaf, ProxySnapshot
 from rostra.mesh.entries import INTENTIONS, key_of, title
