@@ -12,7 +12,7 @@ from typing import NamedTuple
 from rostra.cli.errors import Failed
 from rostra.mesh.entries import KINDS
 from rostra.runtime.parsing.hcl import SyntaxProblem, parse_hcl
-from rostra.runtime.parsing.inputs import InputError, decode_text
+from rostra.runtime.parsing.inputs import decode_lossily
 
 NO_YAML = "YAML and Kubernetes resources are not supported: write the entry in HCL or JSON"
 _SKIPPED = "looks like an entry, but was skipped"
@@ -122,10 +122,7 @@ def _looks_like_entry(name: str) -> bool:
 
 def _text_of(name: str) -> str:
     with open(name, "rb") as opened:
-        data = opened.read(_BYTES_MAX)
-    with suppress(InputError):
-        return decode_text(data)
-    return data.decode("latin-1")
+        return decode_lossily(opened.read(_BYTES_MAX))
 
 
 def _entry_kinds(words: list[str]) -> list[str]:

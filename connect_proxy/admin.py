@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from rostra.runtime.network import listeners
-from rostra.runtime.network.web_pages import REBOUND, is_rebound
+from rostra.runtime.network.web_pages import REBOUND, headers_in, is_rebound
 from rostra.wire.values.address import split_host_port
 
 _REQUEST_BYTES_MAX: Final = 8192
@@ -63,7 +63,7 @@ def _read_request(sock: socket.socket) -> bytes:
 
 
 def _answer(request: bytes, port: int, stats: Callable[[], dict[str, object]]) -> tuple[bytes, bytes]:
-    if is_rebound(request, port):
+    if is_rebound(headers_in(request), port):
         return _response("403 Forbidden", "text/plain", REBOUND)
     words = request.split(b"\r\n", 1)[0].split(b" ")
     path = words[1].decode("latin-1") if len(words) == 3 and words[0] in (b"GET", b"HEAD") else ""

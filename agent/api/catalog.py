@@ -5,8 +5,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
-import orjson
-
 from rostra.agent.api import no_dc_route
 from rostra.agent.api.central_config import answer_services
 from rostra.agent.api.health import answer_with_signals, named_instance, nodes_with, selected_meta
@@ -42,6 +40,7 @@ from rostra.agent.views.api_json import (
 from rostra.agent.views.filter_fields import CATALOG_SERVICE_FIELDS, NODE_FIELDS, SERVICE_FIELDS
 from rostra.agent.views.row_filters import Among, Matching, NodeWith, pairs, rules_for
 from rostra.mesh.fields import Many, Table
+from rostra.runtime import fast_json
 from rostra.runtime.caches.sized_cache import sized_cache
 from rostra.runtime.concurrency.slices import each_in_slices, in_slices, sorted_in_slices
 from rostra.server.state.discovery.catalog import Deregister, Nodes, NodeServices, Register, ServiceNames, Services
@@ -122,7 +121,7 @@ async def services(request: Request, agent: Agent) -> Response:
 
 async def _merge_names(bodies: Sequence[bytes]) -> bytes:
     """Merge the services of several datacenters, each with the tags that it has in any of them."""
-    named = ((name, tuple(tags)) for body in bodies for name, tags in orjson.loads(body).items())
+    named = ((name, tuple(tags)) for body in bodies for name, tags in fast_json.loads(body).items())
     return await encode_json(await _tags_by_name(named))
 
 

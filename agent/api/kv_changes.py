@@ -10,8 +10,6 @@ import time
 from contextlib import suppress
 from typing import Any
 
-import orjson
-
 from rostra.agent.cluster.caching.live import Live
 from rostra.agent.context import Agent
 from rostra.agent.http.admission.permissions import at_servers
@@ -20,6 +18,7 @@ from rostra.agent.http.reading.read_headers import anonymous
 from rostra.agent.http.reading.read_options import blocking_wait_s
 from rostra.agent.http.routing import Request, Response, Route, json_response
 from rostra.agent.views.api_json import dump_kv
+from rostra.runtime import fast_json
 from rostra.server.state.key_value.kv import PrefixIndex
 from rostra.wire.errors import BadRequest, RostraError
 from rostra.wire.methods.kv import KV_CHANGES, PAGE_KEYS_MAX, ChangesPage, ChangesRequest
@@ -49,7 +48,7 @@ async def changes(request: Request, agent: Agent) -> Response:
     body = {
         "Reset": bool(page["reset"]),
         "ResetReason": page["reset"],
-        "Changed": (orjson.Fragment(dump_kv("", row)) for row in page["changed"]),
+        "Changed": (fast_json.Fragment(dump_kv("", row)) for row in page["changed"]),
         "Deleted": page["deleted"],
         "More": page["more"],
         "Cursor": page["cursor"],

@@ -2,8 +2,6 @@
 
 from typing import Any
 
-import orjson
-
 from rostra.agent.api.link import call_once
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.cluster.sites.wan_join import rpc_address
@@ -15,6 +13,7 @@ from rostra.agent.http.parameters import parameters, read_body, read_parameters
 from rostra.agent.http.routing import Request, Response, Route, json_response, not_forwarded, text_response
 from rostra.agent.views.api_json import Json, Shape, rfc3339
 from rostra.mesh.fields import Table
+from rostra.runtime import fast_json
 from rostra.runtime.concurrency.slices import each_in_slices, sorted_in_slices
 from rostra.runtime.tls.link_ca import server_name
 from rostra.server.state.engine.rows import read_row
@@ -98,7 +97,7 @@ async def peering(request: Request, agent: Agent) -> Response:
 
 async def _with_streams(request: Request, agent: Agent, response: Response, name: str) -> Response:
     """Add `StreamStatus` to a list of peerings. With `name`, respond with its only item instead."""
-    found = orjson.loads(response.body)
+    found = fast_json.loads(response.body)
     if not found:
         return response
     streams = await agent.servers.call(PEERING_STREAMS, {"name": name}, caller=request.caller)

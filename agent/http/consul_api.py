@@ -12,13 +12,12 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-import orjson
-
 from rostra.acl.authorizer import DENIED, Authorizer
 from rostra.acl.intention_marks import split_source, without_namespace
 from rostra.agent.context import Agent
 from rostra.agent.http.errors import HttpError, UnknownSecret
 from rostra.agent.http.routing import Request, Response, Route, dump_json
+from rostra.runtime import fast_json
 from rostra.runtime.consul_version import ANNOUNCED, CURRENT, LEGACY
 from rostra.wire.errors import Denied, NotFound, RostraError
 from rostra.wire.reasons import Reason
@@ -236,7 +235,7 @@ async def _respond_with(
         raise
     if difference is _CHAIN:
         if response.status == 200 and is_replaced():
-            response.body = dump_json(_with_partitions(orjson.loads(response.body)))
+            response.body = dump_json(_with_partitions(fast_json.loads(response.body)))
     elif difference is _ROUTE_TIMEOUTS:
         if response.status == 200 and _TIMEOUT_FILTER.search(response.body) and is_replaced():
             response.body = _TIMEOUT_FILTER.sub(_in_nanoseconds, response.body)
@@ -275,7 +274,7 @@ async def _lacks_permission(difference: Difference, request: Request, agent: Age
 
 
 def _in_nanoseconds(found: re.Match[bytes]) -> bytes:
-    return found[1] + dump_json({name: parse_duration(text) for name, text in orjson.loads(found[2]).items()})
+    return found[1] + dump_json({name: parse_duration(text) for name, text in fast_json.loads(found[2]).items()})
 
 
 def _rename_references(node: Json, nodes: dict[str, str], targets: dict[str, str]) -> None:

@@ -8,8 +8,7 @@ from collections.abc import AsyncIterator
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any
 
-import orjson
-
+from rostra.runtime import fast_json
 from rostra.runtime.concurrency.slices import SLICE_ROWS, each_in_slices, in_slices, joined
 
 _ITERATORS = frozenset((GeneratorType, AsyncGeneratorType, map))
@@ -28,15 +27,15 @@ def is_large(value: Any) -> bool:
 async def encode_json(value: Any) -> bytes:
     """Return the value as JSON. It must not change meanwhile."""
     if not is_large(value):
-        return orjson.dumps(value)
+        return fast_json.dumps(value)
     if type(value) is list or type(value) is tuple:
-        return await joined([orjson.dumps(some)[1:-1] async for some in in_slices(value)], b",", b"[", b"]")
+        return await joined([fast_json.dumps(some)[1:-1] async for some in in_slices(value)], b",", b"[", b"]")
     if type(value) is not dict:
         items = value if isinstance(value, AsyncIterator) else each_in_slices(value)
         # A copy: what orjson returns keeps the 4 KiB that were reserved for it.
-        return await joined([bytes(memoryview(orjson.dumps(item))) async for item in items], b",", b"[", b"]")
+        return await joined([bytes(memoryview(fast_json.dumps(item))) async for item in items], b",", b"[", b"]")
     if len(value) > SLICE_ROWS:
-        parts = [orjson.dumps(dict(some))[1:-1] async for some in in_slices(value.items())]
+        parts = [fast_json.dumps(dict(some))[1:-1] async for some in in_slices(value.items())]
     else:
-        parts = [orjson.dumps(name) + b":" + await encode_json(one) for name, one in value.items()]
+        parts = [fast_json.dumps(name) + b":" + await encode_json(one) for name, one in value.items()]
     return await joined(parts, b",", b"{", b"}")

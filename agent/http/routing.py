@@ -14,12 +14,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import unquote, unquote_plus
 
-import orjson
 from msgspec import Struct
 from msgspec.structs import replace
 
 from rostra.acl.authorizer import EVERYTHING, Authorizer
 from rostra.agent.http.large_json import is_large
+from rostra.runtime import fast_json
 from rostra.runtime.parsing.flags import BOOLEANS
 from rostra.wire.caller import TRACE_CHARS_MAX, Caller
 from rostra.wire.errors import BadRequest
@@ -135,7 +135,7 @@ def text_response(text: str, *, status: int = 200, headers: Mapping[str, str] | 
 
 def dump_json(obj: Any) -> bytes:
     """Encode JSON for the API. Tuples become arrays. The caller must base64-encode bytes and use string keys."""
-    return orjson.dumps(obj)
+    return fast_json.dumps(obj)
 
 
 def load_json(body: bytes) -> Any:
@@ -146,8 +146,8 @@ def load_json(body: bytes) -> Any:
             f" or {JSON_ITEMS_MAX} items in them"
         )
     try:
-        value = orjson.loads(body)
-    except orjson.JSONDecodeError as e:
+        value = fast_json.loads(body)
+    except fast_json.JSONDecodeError as e:
         raise BadRequest(f"Request decode failed: {e.msg} at line {e.lineno} column {e.colno}") from None
     if body.count(b"{") + body.count(b"[") > JSON_DEPTH_MAX and _is_too_deep(value):
         raise BadRequest(f"Request decode failed: nested deeper than {JSON_DEPTH_MAX}")

@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
-import orjson
 from dnslib import QTYPE, RCODE, DNSError, DNSRecord
 
 from rostra.agent.http.routing import Response
+from rostra.runtime import fast_json
 from rostra.runtime.caches.limited_map import LimitedMap
 from rostra.wire.errors import RostraError
 
@@ -81,7 +81,7 @@ def http_facts(response: Response) -> set[str]:
     """Describe each row of a health or catalog response."""
     if response.status != 200:
         return {f"status {response.status}"}
-    rows = orjson.loads(response.body)
+    rows = fast_json.loads(response.body)
     if isinstance(rows, dict):  # service names with their tags
         return {f"{name} {sorted(tags or ())}" for name, tags in rows.items()}
     return {_described(row) for row in rows or ()}

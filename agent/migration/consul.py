@@ -16,11 +16,11 @@ from contextlib import contextmanager
 from typing import Any
 
 import aiohttp
-import orjson
 from yarl import URL
 
 from rostra.agent.http.routing import Request, Response
 from rostra.agent.migration.attachment import Attachment
+from rostra.runtime import fast_json
 from rostra.runtime.clients.client_tls import context_from_pems
 from rostra.runtime.migration.front import RELAY_HEADER, RELAY_NETWORK, Port
 from rostra.wire.errors import BadRequest, NoLeader, Timeout
@@ -142,7 +142,7 @@ class ConsulAgent:
             remedy = ATTACH_AGAIN if response.status == 403 else "See its log"
             raise BadRequest(f"Consul's agent responds to GET {path} with {response.status}: {text}. {remedy}")
         with self._errors():
-            return orjson.loads(response.body)
+            return fast_json.loads(response.body)
 
     async def resolve(self, port: Port, query: bytes) -> bytes:
         """Send a DNS query over TCP, where responses are complete."""

@@ -15,8 +15,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 
-import orjson
-
 from rostra.agent.api.agent.services import settled
 from rostra.agent.context import Agent
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
@@ -31,6 +29,7 @@ from rostra.agent.migration.consul import PROBE_HEADER, ConsulAgent
 from rostra.agent.migration.home import Home, Send, without
 from rostra.agent.migration.services import FollowedServices
 from rostra.agent.migration.tokens import DefaultToken
+from rostra.runtime import fast_json
 from rostra.runtime.migration.front import RELAY_HEADER
 from rostra.wire.errors import BadRequest, Conflict, Denied, NoLeader, RostraError
 
@@ -178,7 +177,7 @@ async def settle_token(
     """Return the response for one of `TOKEN_ROUTES` once Consul agrees with it. `response` is that of the home."""
     if path != _LOGOUT and not home.is_consul and response.status == 200:
         body = gzip.decompress(response.body) if "Content-Encoding" in response.headers else response.body
-        await await_token(consul, orjson.loads(body)["SecretID"])
+        await await_token(consul, fast_json.loads(body)["SecretID"])
     elif path == _LOGOUT and home.is_consul and response.status == 403:
         # After the way back, only Rostra knows that the token is from a login. The leader then deletes the copy.
         with suppress(HttpError, RostraError):

@@ -3,8 +3,6 @@
 import ipaddress
 from collections.abc import Iterable
 
-import orjson
-
 from rostra.agent.context import Agent
 from rostra.agent.definitions.definition import SIDECAR_SUFFIX
 from rostra.agent.migration.attachment import Attachment
@@ -12,6 +10,7 @@ from rostra.agent.migration.consul import ConsulAgent
 from rostra.agent.proxies.snapshots.upstreams import upstreams_of
 from rostra.agent.settings.table import Config
 from rostra.mesh.fields import Json
+from rostra.runtime import fast_json
 from rostra.runtime.migration import front_obstacles
 from rostra.runtime.migration.front import Port, is_consul, is_grpc_moved, listeners_of
 from rostra.server.state.engine.rows import RootRow, read_row
@@ -37,7 +36,7 @@ async def obstacles(agent: Agent, consul: ConsulAgent, attachment: Attachment) -
         "acl.enabled": (settings["ACLsEnabled"], config.acl_enabled),
     }
     found = [
-        f"set {name} to {orjson.dumps(of_consul).decode()}, as in Consul's agent"
+        f"set {name} to {fast_json.dumps(of_consul).decode()}, as in Consul's agent"
         for name, (of_consul, own) in equal.items()
         if of_consul != own
     ]

@@ -10,8 +10,6 @@ import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-import orjson
-
 from rostra.agent.context import Agent
 from rostra.agent.http.routing import Request
 from rostra.agent.migration.attachment import Attachment
@@ -19,6 +17,7 @@ from rostra.agent.migration.consul import ConsulAgent
 from rostra.agent.migration.home import Phases
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import MESH
+from rostra.runtime import fast_json
 from rostra.runtime.migration.host_policies import GATEWAY_POLICY, HOST_POLICY, RULES
 from rostra.server.state.access.acl import ANONYMOUS_SECRET, MANAGEMENT, Policies, PolicyRow, SetPolicy, SetToken
 from rostra.server.state.engine.rows import read_row
@@ -150,7 +149,7 @@ async def _in_consul(consul: ConsulAgent, secret: str, query: str = "") -> Json:
     response = await consul.ask(f"/v1/acl/token/self{query}", secret)
     if response.status not in (200, 403):
         raise BadRequest(f"Consul responds to GET /v1/acl/token/self with {response.status}: check its servers")
-    return dict(orjson.loads(response.body)) if response.status == 200 else {}
+    return dict(fast_json.loads(response.body)) if response.status == 200 else {}
 
 
 async def _is_in_rostra(agent: Agent, secret: str) -> bool:
@@ -162,6 +161,8 @@ async def _is_in_rostra(agent: Agent, secret: str) -> bool:
 
 
 async def _put(consul: ConsulAgent, management: str, kind: str, body: Json) -> None:
-    response = await consul.send(Request("PUT", f"/v1/acl/{kind}", {"X-Consul-Token": management}, orjson.dumps(body)))
+    response = await consul.send(
+        Request("PUT", f"/v1/acl/{kind}", {"X-Consul-Token": management}, fast_json.dumps(body))
+    )
     if response.status != 200:
         raise BadRequest(f"Consul refuses this host's {kind}: {response.body[:200].decode(errors='replace')}")

@@ -57,15 +57,14 @@ def make_private(root: Path, path: Path) -> None:
 
 def _update_registrations(directory: Path) -> None:
     """Apply the changes through the write-ahead log, whose replay would otherwise undo them. Raises OSError."""
-    import orjson
-
     from rostra.agent.registration.wal import WriteAheadLog, folder_name, remove_file, write_whole
+    from rostra.runtime import fast_json
 
     recent = WriteAheadLog(directory)
     recent.replay()
     try:
         for path, kept in (_of_services(directory) | _of_checks(directory)).items():
-            data = None if kept is None else orjson.dumps(kept)
+            data = None if kept is None else fast_json.dumps(kept)
             if data is None:
                 remove_file(path)
             else:
@@ -112,12 +111,12 @@ def _of_checks(directory: Path) -> _Changes:
 
 def _stored(directory: Path, kind: str) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the path and the contents of each readable file of a kind."""
-    import orjson
+    from rostra.runtime import fast_json
 
     for file in sorted((directory / kind).glob("*.json")):
         with suppress(OSError, ValueError):
             if file.is_file():
-                yield f"{directory}/{kind}/{file.name}", orjson.loads(file.read_bytes())
+                yield f"{directory}/{kind}/{file.name}", fast_json.loads(file.read_bytes())
 
 
 def _renamed(spec: dict[str, Any]) -> dict[str, Any]:

@@ -23,11 +23,10 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple, get_type_hints
 
-import orjson
-
 from rostra.agent.definitions.fields import frozen
 from rostra.agent.registration.wal import WriteAheadLog, folder_name, remove_file, write_whole
 from rostra.mesh.fields import Json
+from rostra.runtime import fast_json
 from rostra.runtime.clocks.ticks import next_tick
 from rostra.runtime.observability import conditions
 from rostra.runtime.storage import background_writer, damaged_files
@@ -84,11 +83,11 @@ class Files:
 
     async def save(self, kind: str, name: str, value: object) -> None:
         """Write a file durably. Raises Internal if that fails."""
-        await self._commit({(kind, name): _Change(orjson.dumps(value), is_retried=False)})
+        await self._commit({(kind, name): _Change(fast_json.dumps(value), is_retried=False)})
 
     async def save_or_retry(self, kind: str, name: str, value: object, *, fails_closed: bool = False) -> None:
         """Write a file durably, now or when the disk allows it. With `fails_closed`, it is empty until then."""
-        await self._commit({(kind, name): _Change(orjson.dumps(value), fails_closed=fails_closed)})
+        await self._commit({(kind, name): _Change(fast_json.dumps(value), fails_closed=fails_closed)})
 
     async def remove(self, *files: tuple[str, str]) -> None:
         """Delete files, each given as (kind, name), now or when the disk allows it. Missing files are ignored."""
@@ -174,7 +173,7 @@ class Files:
         # otherwise the thread could take the previous value in between, and this one would never be written
         with self._soon_lock:
             known = path in self._soon
-            self._soon[path] = _Change(orjson.dumps(value), fails_closed=fails_closed)
+            self._soon[path] = _Change(fast_json.dumps(value), fails_closed=fails_closed)
         if not known:
             self._thread.submit(self._write_soon, path)
 
@@ -219,7 +218,7 @@ class Files:
 
     def _load(self, kind: str, validate: Callable[[Json], object]) -> list[Json]:
         def parse(data: bytes) -> Json:
-            value: Json = {**orjson.loads(data)}
+            value: Json = {**fast_json.loads(data)}
             validate(value)
             return value
 

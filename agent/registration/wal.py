@@ -22,8 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import orjson
-
+from rostra.runtime import fast_json
 from rostra.runtime.storage import damaged_files
 from rostra.runtime.storage.files import sync, write_durably
 
@@ -149,7 +148,7 @@ def this_boot() -> str:
 
 
 def _checked(value: dict[str, object]) -> bytes:
-    text = orjson.dumps(value)
+    text = fast_json.dumps(value)
     return b"%08x %b\n" % (zlib.crc32(text), text)
 
 
@@ -159,7 +158,7 @@ def _parse(data: bytes) -> tuple[list[dict[str, Any]], bool]:
     for line in data.split(b"\n"):
         crc, _, text = line.partition(b" ")
         if text and crc == b"%08x" % zlib.crc32(text):
-            found.append(orjson.loads(text))
+            found.append(fast_json.loads(text))
     if not found:
         raise ValueError("no valid line")
     return found, len(found) < data.count(b"\n")

@@ -13,8 +13,6 @@ from functools import partial
 from itertools import islice
 from urllib.parse import urlsplit
 
-import orjson
-
 from rostra.agent.cluster.connection.server_link import ServerLink
 from rostra.agent.context import Agent
 from rostra.agent.telemetry import formats
@@ -24,6 +22,7 @@ from rostra.agent.telemetry.gauges import as_prometheus
 from rostra.agent.telemetry.outbox import USER_AGENT_PREFIX, Collector, Outbox, PartialSuccess, Refused
 from rostra.mesh.fields import Json
 from rostra.mesh.kinds.telemetry import tracing_of
+from rostra.runtime import fast_json
 from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.observability import log as _log
@@ -94,11 +93,11 @@ class Exporter:
 
     def span(self, span: Span) -> None:
         if self._tracer:
-            self._boxes["traces"].add(span.service, orjson.dumps(formats.TRACES[self._tracer][1](span, self._host)))
+            self._boxes["traces"].add(span.service, fast_json.dumps(formats.TRACES[self._tracer][1](span, self._host)))
 
     def line(self, service: str, record: Json) -> None:
         if "OTLP" in self._backend:
-            self._boxes["logs"].add(service, orjson.dumps(record))
+            self._boxes["logs"].add(service, fast_json.dumps(record))
 
     async def _change_backend(self, backend: Json) -> None:
         await self._backend_tasks.stop()
@@ -135,7 +134,7 @@ class Exporter:
         box = self._boxes["metrics"]
         while True:
             series = formats.otlp_metrics(await as_prometheus(self._agent), self._since_ns, time.time_ns())
-            while some := await asyncio.to_thread(lambda: [*map(orjson.dumps, islice(series, _SERIES_MAX))]):  # noqa: B023
+            while some := await asyncio.to_thread(lambda: [*map(fast_json.dumps, islice(series, _SERIES_MAX))]):  # noqa: B023
                 for item in some:
                     box.add(ROSTRA, item)
                 if not await box.flush():
@@ -155,7 +154,7 @@ class Exporter:
             await _each(whole, partial(self._heard, "server"))
 
     def _heard(self, process: str, line: bytes) -> None:
-        told = orjson.loads(line)
+        told = fast_json.loads(line)
         if isinstance(told, dict):
             at_ns = round(datetime.fromisoformat(told.pop("@timestamp")).timestamp() * 1000) * 10**6
             about = {"rostra.process": process, "rostra.module": told.pop("@module")}
@@ -168,7 +167,7 @@ async def _each(lines: bytes, take: Callable[[bytes], None]) -> None:
     for i, line in enumerate(lines.splitlines()):
         if not i % _LINES_MAX:
             await next_slice()
-        with suppress(orjson.JSONDecodeError):  # NaN, or a truncated character
+        with suppress(fast_json.JSONDecodeError):  # NaN, or a truncated character
             take(line)
 
 

@@ -11,10 +11,9 @@ from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
 
-import orjson
-
 from rostra import __version__
 from rostra.mesh.fields import Json
+from rostra.runtime import fast_json
 
 #: Encoded items, each with the name of its service.
 Batch = list[tuple[str, bytes]]
@@ -190,9 +189,9 @@ def _listed(batch: Batch, host: Json) -> bytes:
 
 
 def _by_resource(signal: str, items: str, batch: Batch, host: Json) -> bytes:
-    found: dict[str, list[orjson.Fragment]] = {}
+    found: dict[str, list[fast_json.Fragment]] = {}
     for service, item in batch:
-        found.setdefault(service, []).append(orjson.Fragment(item))
+        found.setdefault(service, []).append(fast_json.Fragment(item))
     resources = [
         {
             "resource": {"attributes": _attributes(host | {"service.name": service})},
@@ -200,7 +199,7 @@ def _by_resource(signal: str, items: str, batch: Batch, host: Json) -> bytes:
         }
         for service, its in found.items()
     ]
-    return orjson.dumps({f"resource{signal}": resources})
+    return fast_json.dumps({f"resource{signal}": resources})
 
 
 #: Keyed by the field of `Backend`. The first backend that the config entry names gets the spans.

@@ -16,7 +16,6 @@ from email.utils import mktime_tz, parsedate_tz
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-import orjson
 from aiohttp.client import ClientSession, ClientTimeout
 from aiohttp.client_exceptions import ClientError
 from aiohttp.connector import TCPConnector
@@ -26,6 +25,7 @@ from aiohttp.resolver import ThreadedResolver
 from rostra import __version__
 from rostra.agent.telemetry import delivery
 from rostra.agent.telemetry.formats import Batch
+from rostra.runtime import fast_json
 from rostra.runtime.clients.client_tls import client_context
 from rostra.runtime.concurrency.backoff import Backoff
 from rostra.runtime.network.targets import Targets
@@ -245,7 +245,7 @@ def _partial_success(content: bytes) -> PartialSuccess | None:
     Any other body, such as Zipkin's or Datadog's, also gives None.
     """
     with suppress(ValueError, TypeError, LookupError, AttributeError):
-        partial = orjson.loads(content)["partialSuccess"]
+        partial = fast_json.loads(content)["partialSuccess"]
         rejected = max(0, *(int(partial.get(name) or 0) for name in _REJECTED_FIELDS))  # a string or a number
         message = str(partial.get("errorMessage") or "")[:300]
         if rejected or message:

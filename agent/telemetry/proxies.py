@@ -11,8 +11,6 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-import orjson
-
 from rostra.agent.context import Agent
 from rostra.agent.telemetry import records
 from rostra.agent.telemetry.exporter import Exporter, is_export
@@ -21,6 +19,7 @@ from rostra.agent.telemetry.outbox import Outbox, Refused
 from rostra.mesh.fields import Json
 from rostra.mesh.flows import Counts, Flow
 from rostra.mesh.kinds.telemetry import Policy
+from rostra.runtime import fast_json
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.observability import log as _log
 
@@ -48,7 +47,7 @@ class Proxies:
         `line` is JSON: an object from Envoy, or the pair [proxy ID, row] from a built-in proxy.
         """
         try:
-            told = orjson.loads(line.decode(errors="replace"))
+            told = fast_json.loads(line.decode(errors="replace"))
             record, policy = self._of_envoy(told) if isinstance(told, dict) else self._of_builtin(*told)
             is_own_export = is_export(record, self._exporter.collector_services)
             if "span" in record["for"] and policy.tracing and not is_own_export:

@@ -6,32 +6,26 @@ address shows only the proxies that configure it. See ADR 28.
 """
 
 import asyncio
-import errno
-import ipaddress
-import socket
+import importlib
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from rostra.agent.proxies.envoy.instances import Envoys
 from rostra.agent.proxies.envoy.monitoring.live_stats import live_stats
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.agent.telemetry.envoy_names import Page
 from rostra.mesh.proxy_config import PAGE, TAGS
-from rostra.runtime.concurrency.slices import next_slice
 from rostra.runtime.concurrency.tasks import Tasks, shield, wait_at_most
-from rostra.runtime.network import listeners
-from rostra.runtime.network.web_pages import REBOUND, is_rebound
 from rostra.wire.errors import RostraError
-from rostra.wire.values.address import is_address, split_host_port, unmapped
+
+if TYPE_CHECKING:
+    from rostra.agent.telemetry.metrics_port import MetricsPort
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 #: The page is cached for this long, so that untrusted clients cannot flood the proxies.
 KEPT_S = 0.5
 AGAIN_S = 2.0
-CONNECTION_S = 15.0
-CONNECTIONS_MAX = 16
-HEAD_BYTES_MAX = 8192
-_PIECE_BYTES = 256 << 10
 
 
 async def text_of(envoys: Envoys, proxy_ids: Iterable[str]) -> bytes:
@@ -75,7 +69,7 @@ async def serve_proxy_metrics(envoys: Envoys) -> None:
     bound.
     """
     changed = asyncio.Event()
-    ports = dict[str, _Port]()
+    ports = dict[str, _Page]()
     tellers = envoys.on_change, envoys.configs.on_page
     for teller in tellers:
         teller.append(changed.set)
@@ -88,7 +82,7 @@ async def serve_proxy_metrics(envoys: Envoys) -> None:
                 await ports.pop(address).close()
             for address in wanted.keys() - ports.keys():
                 try:
-                    ports[address] = await _Port(envoys, address).open()
+                    ports[address] = await _Page(envoys, address).open()
                 except OSError as error:
                     problems |= dict.fromkeys(wanted[address], f"{error.strerror}: change {PAGE}")
                     envoys.is_needed.set()  # starts the task that reports problems
@@ -108,79 +102,31 @@ def _wanted(envoys: Envoys) -> dict[str, list[str]]:
     return found
 
 
-class _Port:
-    """A minimal HTTP server for `/metrics`, which serves one request per connection.
-
-    At the connection limit, a new connection evicts the oldest one.
-    """
+class _Page:
+    """The page of one address. Concurrent and frequent requests share one round of requests to the proxies."""
 
     def __init__(self, envoys: Envoys, address: str) -> None:
         self._envoys = envoys
         self._address = address
         self._tasks = Tasks("agent.pages")
-        self._connections: dict[asyncio.StreamWriter, asyncio.Task[None]] = {}
         self._text: asyncio.Task[bytes] | None = None
 
-    async def open(self) -> _Port:
-        host, port = split_host_port(self._address.replace("localhost", "127.0.0.1"))
-        if host and not is_address(host):  # `bind` would look it up on the loop
-            raise OSError(errno.EINVAL, f"{host} is not an IP address")
-        listener = listeners.listen(host, int(port))
-        # An Envoy that is started by hand binds this port before it connects to the agent.
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, True)
-        self._server = await asyncio.start_server(self._accepted, sock=listener, limit=HEAD_BYTES_MAX)
+    async def open(self) -> _Page:
+        module = await asyncio.to_thread(importlib.import_module, "rostra.agent.telemetry.metrics_port")
+        self._port: MetricsPort = module.MetricsPort(self._read, CONTENT_TYPE)
+        await self._port.open(self._address)
         return self
 
     async def close(self) -> None:
-        self._server.close()
+        self._port.close()
         await self._tasks.stop()
 
-    def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        def ended(_: object) -> None:
-            self._connections.pop(writer, None)
-            writer.transport.abort()
-
-        if self._tasks.stopped:
-            return ended(None)
-        if len(self._connections) >= CONNECTIONS_MAX:
-            self._connections.pop(next(iter(self._connections))).cancel()
-        self._connections[writer] = self._tasks.start("answer", self._answer(reader, writer))
-        return self._connections[writer].add_done_callback(ended)
-
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # uvloop raises RuntimeError for a closed connection.
-        with suppress(OSError, EOFError, RuntimeError, asyncio.LimitOverrunError):
-            async with asyncio.timeout(CONNECTION_S):
-                status = "404 Not Found"
-                body = b"there is /metrics\n"
-                request = await reader.readuntil(b"\r\n\r\n")
-                method, _, rest = request.partition(b" ")
-                if await _is_rebound(request, writer):
-                    status = "403 Forbidden"
-                    body = REBOUND
-                elif method in (b"GET", b"HEAD") and rest.startswith((b"/metrics ", b"/metrics?")):
-                    self._text = self._text or self._tasks.start("ask the proxies", self._gather())
-                    body = await shield(self._text)
-                    status = "200 OK"
-                head = f"Content-Type: {CONTENT_TYPE}\r\nContent-Length: {len(body)}\r\nConnection: close"
-                writer.write(f"HTTP/1.1 {status}\r\n{head}\r\n\r\n".encode())
-                for at in range(0, len(body), _PIECE_BYTES) if method != b"HEAD" else ():
-                    writer.write(body[at : at + _PIECE_BYTES])
-                    await writer.drain()
-                    await next_slice()
-                writer.close()
-                await writer.wait_closed()
+    async def _read(self) -> bytes:
+        self._text = self._text or self._tasks.start("ask the proxies", self._gather())
+        return await shield(self._text)
 
     async def _gather(self) -> bytes:
         try:
             return await text_of(self._envoys, _wanted(self._envoys).get(self._address, ()))
         finally:
             asyncio.get_running_loop().call_later(KEPT_S, setattr, self, "_text", None)
-
-
-async def _is_rebound(request: bytes, writer: asyncio.StreamWriter) -> bool:
-    peer = writer.get_extra_info("peername")
-    own = writer.get_extra_info("sockname")
-    if peer is None or own is None:
-        raise ConnectionResetError("the client has gone")
-    return ipaddress.ip_address(unmapped(peer[0])).is_loopback and await asyncio.to_thread(is_rebound, request, own[1])

@@ -14,8 +14,6 @@ from random import random
 from typing import Any
 from urllib.parse import unquote
 
-import orjson
-
 from rostra.acl.intention import HERE, UNLINKED, Origin, deciding_rule
 from rostra.acl.intention_marks import qualified
 from rostra.agent.proxies.flows import outcomes
@@ -28,6 +26,7 @@ from rostra.mesh.flows import GRPC_FAILURES, UNKNOWN, Counts, Flow
 from rostra.mesh.kinds.parts import METHODS
 from rostra.mesh.kinds.telemetry import Policy
 from rostra.mesh.log_redaction import without_tokens
+from rostra.runtime import fast_json
 from rostra.wire.values.durations import MILLISECOND
 
 _KEYS = sorted([*log_format.KEYS, *log_format.OWN_KEYS])
@@ -199,7 +198,7 @@ def as_line(record: Json, logs: Json) -> bytes:
         return json.dumps(log_format.filled(_decoded(logs["JSONFormat"]), record)).encode()
     if "TextFormat" in logs or logs.get("Format") == "text":
         return log_format.as_text(logs.get("TextFormat", log_format.TEXT_LINE), record).encode()
-    return orjson.dumps(fields_of(record))
+    return fast_json.dumps(fields_of(record))
 
 
 _decoded = lru_cache(4)(json.loads)

@@ -13,13 +13,12 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any
 
-import orjson
-
 from rostra.agent.cluster.caching.row_set import JOIN_ROWS, Join, Rendering
 from rostra.agent.cluster.interface import Key, Row
 from rostra.agent.definitions.schema import api_name
 from rostra.agent.views.row_filters import Rule, guarded, keep_by
 from rostra.mesh.kinds.intentions import open_connections
+from rostra.runtime import fast_json
 from rostra.runtime.caches.sized_cache import sized_cache
 from rostra.runtime.concurrency.slices import JOIN_BYTES, joined
 from rostra.runtime.parsing.filter import Fields, Test
@@ -238,10 +237,10 @@ def dump_kv(key: Key, row: Row) -> bytes:
     """Encode a KV entry directly, so that its possibly large value is copied only once."""
     kv = read_row(KVRow, row)
     value, quote = (b2a_base64(kv.value, newline=False), b'"') if kv.value else (b"null", b"")
-    session = b',"Session":%s' % orjson.dumps(kv.session) if kv.session else b""
+    session = b',"Session":%s' % fast_json.dumps(kv.session) if kv.session else b""
     return b'{"LockIndex":%d,"Key":%s,"Flags":%d,"Value":%s%s%s%s,"CreateIndex":%d,"ModifyIndex":%d}' % (
         kv.lock_index,
-        orjson.dumps(kv.key),
+        fast_json.dumps(kv.key),
         kv.flags,
         quote,
         value,
@@ -281,7 +280,7 @@ def intention_json(row: Row) -> Json:
     digest = hashlib.sha256(repr((i.source, i.destination, i.action, i.description, sorted(i.meta.items()))).encode())
     newer = {"Permissions": i.permissions, "JWT": i.jwt, "OpenConnections": open_connections(i.drain_ms)}
     if newer := {name: value for name, value in newer.items() if value}:
-        digest.update(orjson.dumps(newer))
+        digest.update(fast_json.dumps(newer))
     return {
         "ID": i.id,
         "Description": i.description,
@@ -362,9 +361,9 @@ class Shape:
         self.fields = fields
         self.named = named
         self._join = join or _as_array_soon
-        self.dump = dump or (lambda key, shown: orjson.dumps(shown))
+        self.dump = dump or (lambda key, shown: fast_json.dumps(shown))
         self._encode = (
-            (lambda key, row: dump(key, show(key, row))) if dump else lambda key, row: orjson.dumps(show(key, row))
+            (lambda key, row: dump(key, show(key, row))) if dump else lambda key, row: fast_json.dumps(show(key, row))
         )
         self.all = self.view()
 
@@ -405,7 +404,7 @@ def filtered(view: Rendering, expression: str, is_meant: Test) -> Rendering:
 
 def member(name: object, shown: object) -> bytes:
     """Encode one member of a JSON object as `"name":value`. `as_object` joins such members."""
-    return orjson.dumps(name) + b":" + orjson.dumps(shown)
+    return fast_json.dumps(name) + b":" + fast_json.dumps(shown)
 
 
 def as_array(parts: list[bytes]) -> Awaitable[bytes]:

@@ -26,6 +26,21 @@ PACKAGES = {
         "dc352ee4e09d57d057d1770426dde7a3e5a736cbf6b82dda228e8abf5929df89",
         {"dist/dagre.esm.js": "dagre.js", "LICENSE": "dagre.LICENSE"},
     ),
+    "diff@10.0.1": (
+        "e595ec689472c6c04288de20f57be56dec9ac49c6e6d9026a519123746d24eae",
+        {
+            "libesm/diff/array.js": "jsdiff.js",
+            "libesm/diff/base.js": "jsdiff-base.js",
+            "libesm/util/yield.js": "jsdiff-yield.js",
+            "LICENSE": "jsdiff.LICENSE",
+        },
+    ),
+}
+#: The imports that must name our files. A bare import would need an inline import map.
+IMPORTS = {
+    b'from"preact"': b'from"./preact.js"',
+    b"from './base.js'": b"from './jsdiff-base.js'",
+    b"from '../util/yield.js'": b"from './jsdiff-yield.js'",
 }
 
 
@@ -49,8 +64,10 @@ def main() -> None:
 
 
 def _for_browsers(content: bytes) -> bytes:
-    """Rewrite bare imports, which would need an inline import map, and remove references to source maps."""
-    return re.sub(rb"//# sourceMappingURL=\S+\n?", b"", content.replace(b'from"preact"', b'from"./preact.js"'))
+    """Rewrite the imports, and remove references to source maps."""
+    for theirs, ours in IMPORTS.items():
+        content = content.replace(theirs, ours)
+    return re.sub(rb"//# sourceMappingURL=\S+\n?", b"", content)
 
 
 if __name__ == "__main__":

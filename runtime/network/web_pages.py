@@ -84,10 +84,14 @@ def is_local_name(name: str) -> bool:
     return name == socket.gethostname().lower()
 
 
-def is_rebound(head: bytes, port: int) -> bool:
-    """Return whether a request's head, received on a loopback port, may follow DNS rebinding. This may read a file."""
+def headers_in(head: bytes) -> dict[str, str]:
+    """Return the headers of a request's head, by their names in lower case."""
     lines = (line.partition(":") for line in head.decode("latin-1").split("\r\n")[1:])
-    headers = {name.lower(): value.strip() for name, _, value in lines}
+    return {name.lower(): value.strip() for name, _, value in lines}
+
+
+def is_rebound(headers: Headers, port: int) -> bool:
+    """Return whether a request that was received on a loopback port may follow DNS rebinding. This may read a file."""
     name = rebindable_name(headers, (port,)) if is_browser(headers) else ""
     return bool(name) and not is_local_name(name)
 

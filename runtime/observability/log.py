@@ -69,7 +69,8 @@ def configure(level: str = "info", *, as_json: bool = False, stream: TextIO | No
     root = logging.getLogger()
     root.handlers[:] = [_Foreign()]
     root.setLevel(logging.WARNING)
-    logging.getLogger("grpclib").setLevel(logging.CRITICAL)  # it logs a traceback for each malformed request
+    for name in ("aiohttp.server", "grpclib"):  # they log a traceback for each malformed request
+        logging.getLogger(name).setLevel(logging.CRITICAL)
 
 
 def copy_to(copies: Sequence[Callable[[str, str], None]]) -> None:

@@ -331,11 +331,11 @@ def _text(operand: lark.Token | lark.ParseTree) -> str:
         return str(operand)
     if "\\" not in operand:
         return str(operand[1:-1])
-    import orjson
+    from rostra.runtime import fast_json
 
     try:
-        return str(orjson.loads(operand.replace("\t", "\\t")))
-    except orjson.JSONDecodeError:
+        return str(fast_json.loads(operand.replace("\t", "\\t")))
+    except fast_json.JSONDecodeError:
         raise BadRequest(f"{operand} has an invalid escape sequence") from None
 
 

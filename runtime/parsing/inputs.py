@@ -7,12 +7,12 @@ failure is an `InputError` that names the file and never repeats a secret. The n
 Every command imports this module, so it imports little at start.
 """
 
-import codecs
 import io
-import re
 import sys
-from collections.abc import Generator, Iterator
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from itertools import count
 
 from rostra.runtime.process import syscalls
 
@@ -25,15 +25,7 @@ STDIN = "-"
 TEXT_CHARS_MAX = 16 << 20
 SECRET_CHARS_MAX = 64 << 10
 
-_CHUNK_BYTES = 1 << 16
-#: A byte order mark, or else an ASCII character, tells the encoding. UTF-32 comes first: it begins like UTF-16.
-_ENCODINGS = (
-    (rb"\xff\xfe\0\0", "utf-32-le"),
-    (rb"\0\0\xfe\xff", "utf-32-be"),
-    (rb"\xff\xfe|[\t-~]\0", "utf-16-le"),
-    (rb"\xfe\xff|\0[\t-~]", "utf-16-be"),
-)
-_JSON_WORD = r'"(?:[^"\\]++|\\.)*+"?|[\[\]{}]|NaN|-?Infinity|-?[0-9]++(?:\.[0-9]++)?(?:[eE][+-]?[0-9]++)?'
+_CHAR_BYTES_MAX = 4
 
 
 class InputError(ValueError):
@@ -55,42 +47,47 @@ class InputError(ValueError):
 
 def read_bytes(name: str, bytes_max: int) -> bytes:
     """Return the content of a binary file, unchanged."""
-    data = bytearray()
-    with closing(_chunks(name)) as chunks:
-        for chunk in chunks:
-            data += chunk
-            if len(data) > bytes_max:
-                raise InputError(name, f"it has more than {bytes_max} bytes")
-    return bytes(data)
+    data = _first_bytes(name, bytes_max + 1)
+    if len(data) > bytes_max:
+        raise InputError(name, f"it has more than {bytes_max} bytes")
+    return data
 
 
 def read_text(name: str, chars_max: int = TEXT_CHARS_MAX) -> str:
     """Return the content of a text file, without a byte order mark and with LF as the line end."""
-    return _joined(name, _checked(name, _decoded(_chunks(name))), chars_max)
+    bytes_max = _CHAR_BYTES_MAX * (chars_max + 1)
+    data = _first_bytes(name, bytes_max + 1)
+    if len(data) > bytes_max or len(text := decode_text(data, name)) > chars_max:
+        raise InputError(name, f"it has more than {chars_max} characters")
+    return text
 
 
 def decode_text(data: bytes, name: str = "") -> str:
     """Like `read_text`, for bytes that are already in memory."""
-    return "".join(_checked(name, _decoded(iter([data]))))
+    with _decoding(name):
+        return _without_nul(name, _as_text(io.BufferedReader(io.BytesIO(data))).read())
+
+
+def decode_lossily(data: bytes) -> str:
+    """Like `decode_text`, but refuse nothing: an invalid byte becomes U+FFFD."""
+    return _as_text(io.BufferedReader(io.BytesIO(data)), errors="replace").read()
 
 
 def read_lines(name: str, line_chars_max: int = TEXT_CHARS_MAX) -> Iterator[str]:
     """Yield the lines of a text file of any length as they arrive, without their line ends."""
-    rest = ""
-    number = 1
-    for piece in _checked(name, _decoded(_chunks(name))):
-        lines = piece.split("\n")
-        rest += lines[0]
-        for following in lines[1:]:
-            if len(rest) > line_chars_max:
-                break
-            yield rest
-            rest = following
-            number = number + 1
-        if len(rest) > line_chars_max:
-            raise InputError(name, f"the line has more than {line_chars_max} characters", number)
-    if rest:
-        yield rest
+    with _opened(name) as file:
+        text = _as_text(file)
+        try:
+            for number in count(1):
+                with _decoding(name, number):
+                    line = text.readline(line_chars_max + 1)
+                if not line:
+                    return
+                if len(line := line.removesuffix("\n")) > line_chars_max:
+                    raise InputError(name, f"the line has more than {line_chars_max} characters", number)
+                yield _without_nul(name, line, number)
+        finally:
+            text.detach()  # standard input stays open
 
 
 def read_json(name: str, chars_max: int = TEXT_CHARS_MAX) -> Any:
@@ -99,39 +96,33 @@ def read_json(name: str, chars_max: int = TEXT_CHARS_MAX) -> Any:
 
 
 def parse_json(text: str, name: str = "") -> Any:
-    """Return the value in JSON text. Depth, numbers and surrogates are limited as in `runtime/parsing/hcl.py`."""
+    """Return the value in JSON text. Numbers and surrogates are limited as in `runtime/parsing/hcl.py`."""
     import json
 
     from rostra.runtime.parsing import hcl
 
-    def error(at: int, reason: str) -> InputError:
-        return InputError(name, reason, text.count("\n", 0, at) + 1, at - text.rfind("\n", 0, at))
+    def number(kind: type, word: str) -> object:
+        if problem := hcl.number_problem(word):
+            raise InputError(name, problem)
+        return kind(word)
+
+    def constant(word: str) -> None:
+        raise InputError(name, f"{word} is not a number that JSON allows")
 
     if not text.strip():
         raise InputError(name, "it is empty")
-    depth = 0
-    for token in re.finditer(_JSON_WORD, text):
-        word = token[0]
-        problem = ""
-        if word[0] == '"':
-            if "\\ud" in word or "\\uD" in word:
-                escapes = re.finditer(r"(?i)\\ud[89ab]..\\ud[c-f]..|(\\ud[89a-f]..)|\\.", word)
-                problem = hcl.LONE_SURROGATE if any(one[1] for one in escapes) else ""
-        elif word in "[{":
-            depth += 1
-            problem = hcl.TOO_DEEP if depth > hcl.NESTING_MAX else ""
-        elif word in "]}":
-            depth -= 1
-        elif word in ("NaN", "Infinity", "-Infinity"):
-            problem = f"{word} is not a number that JSON allows"
-        else:
-            problem = hcl.number_problem(word)
-        if problem:
-            raise error(token.start(), problem)
     try:
-        return json.loads(text)
+        value = json.loads(
+            text, parse_int=partial(number, int), parse_float=partial(number, float), parse_constant=constant
+        )
+        json.dumps(value, ensure_ascii=False).encode()  # fails for half of a surrogate pair
     except json.JSONDecodeError as e:
-        raise error(e.pos, e.msg) from None
+        raise InputError(name, e.msg, e.lineno, e.colno) from None
+    except UnicodeEncodeError:
+        raise InputError(name, hcl.LONE_SURROGATE) from None
+    except RecursionError:
+        raise InputError(name, "it is nested too deeply") from None
+    return value
 
 
 def read_secret(name: str) -> str:
@@ -156,11 +147,6 @@ def clean_secret(text: str, source: str) -> str:
     return secret
 
 
-def ascii_text(data: bytes) -> str:
-    """Like `decode_text`, but drop all characters other than ASCII, and refuse nothing."""
-    return "".join(_decoded(iter([data]))).encode("ascii", "ignore").decode()
-
-
 @contextmanager
 def in_memory(pem: str) -> Iterator[str]:
     """Yield the path of an in-memory file (memfd) that contains `pem`."""
@@ -170,59 +156,48 @@ def in_memory(pem: str) -> Iterator[str]:
         yield f"/proc/self/fd/{file.fileno()}"
 
 
-def _chunks(name: str) -> Generator[bytes]:
-    """Yield the bytes of a file as they arrive."""
+@contextmanager
+def _opened(name: str) -> Iterator[io.BufferedReader[Any]]:
+    """Open a file for reading bytes. An OSError in the block becomes an InputError."""
     if name == STDIN and sys.stdin is None:
         raise InputError(name, "it is closed")
+    if "\0" in name:
+        raise InputError(name, "it is not a valid file name")
     try:
         with nullcontext(sys.stdin.buffer) if name == STDIN else open(name, "rb") as file:
-            while chunk := file.read1(_CHUNK_BYTES):  # type: ignore[union-attr]  # stdin is buffered too
-                yield chunk
+            yield file  # type: ignore[misc]  # stdin is buffered too
     except OSError as e:
         raise InputError(name or '""', e.strerror or str(e)) from None
-    except ValueError:
+    except UnicodeEncodeError:
         raise InputError(name, "it is not a valid file name") from None
 
 
-def _decoded(chunks: Iterator[bytes]) -> Iterator[str]:
-    """Detect the encoding of the chunks, and yield their text. Invalid bytes become surrogates."""
-    head = b""
-    while len(head) < 4 and head != b"\n" and (chunk := next(chunks, b"")):
-        head += chunk
-    encoding = next((name for start, name in _ENCODINGS if re.match(start, head)), "utf-8")
-    errors = "surrogateescape" if encoding == "utf-8" else "surrogatepass"
-    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(errors), translate=True)
+def _first_bytes(name: str, size: int) -> bytes:
+    with _opened(name) as file:
+        return file.read(size) or b""
+
+
+def _as_text(file: io.BufferedReader[Any], errors: str = "strict") -> io.TextIOWrapper:
+    """Decode a file. This is the only place where users' bytes become text."""
+    import json
+
+    return io.TextIOWrapper(file, json.detect_encoding(file.peek(_CHAR_BYTES_MAX)), errors)
+
+
+@contextmanager
+def _decoding(name: str, first_line: int = 1) -> Iterator[None]:
+    """Report invalid bytes in the block as an InputError with their line."""
     try:
-        yield decoder.decode(head).lstrip("\ufeff")
-        for chunk in chunks:
-            yield decoder.decode(chunk)
-        yield decoder.decode(b"", final=True)
-    except UnicodeDecodeError:
-        yield "\ud800"
+        yield
+    except UnicodeDecodeError as e:
+        if e.encoding == "utf-8":
+            reason = f"not UTF-8 text: it has the byte {e.object[e.start]:#04x}; save it as UTF-8"
+        else:
+            reason = "not UTF-8 text, and not valid UTF-16 or UTF-32 either; save it as UTF-8"
+        raise InputError(name, reason, first_line + e.object.count(b"\n", 0, e.start)) from None
 
 
-def _checked(name: str, pieces: Iterator[str]) -> Iterator[str]:
-    """Yield the decoded pieces of a file. Raises InputError at the first NUL or invalid byte."""
-    line = 1
-    for piece in pieces:
-        if ("\0" in piece or not piece.isascii()) and (wrong := re.search(r"[\x00\ud800-\udfff]", piece)):
-            if wrong[0] == "\0":
-                reason = "it is not text: it has a NUL byte"
-            elif "\udc80" <= wrong[0] <= "\udcff":
-                reason = f"not UTF-8 text: it has the byte {ord(wrong[0]) & 0xFF:#04x}; save it as UTF-8"
-            else:
-                reason = "not UTF-8 text, and not valid UTF-16 or UTF-32 either; save it as UTF-8"
-            raise InputError(name, reason, line + piece.count("\n", 0, wrong.start()))
-        line += piece.count("\n")
-        yield piece
-
-
-def _joined(name: str, pieces: Iterator[str], chars_max: int) -> str:
-    found = []
-    size = 0
-    for piece in pieces:
-        size += len(piece)
-        if size > chars_max:
-            raise InputError(name, f"it has more than {chars_max} characters")
-        found.append(piece)
-    return "".join(found)
+def _without_nul(name: str, text: str, first_line: int = 1) -> str:
+    if (at := text.find("\0")) >= 0:
+        raise InputError(name, "it is not text: it has a NUL byte", first_line + text.count("\n", 0, at))
+    return text

@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 
-from rostra.runtime.parsing.inputs import InputError, ascii_text, in_memory, read_bytes
+from rostra.runtime.parsing.inputs import InputError, decode_lossily, in_memory, read_bytes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ def as_pem(data: bytes) -> str:
 
     Tools write comments around the PEM blocks in any encoding, so characters other than ASCII are dropped.
     """
-    text = ascii_text(data)
+    text = decode_lossily(data).encode("ascii", "ignore").decode()
     if "-----BEGIN" in text:
         return _MAY_BE_PKCS7.sub(_unpacked, text)
     return _from_der(data) or text

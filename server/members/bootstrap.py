@@ -28,6 +28,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.tasks import Tasks, wait_at_most
 from rostra.runtime.observability import log as _log
 from rostra.runtime.storage.files import write_durably
@@ -78,6 +79,7 @@ class _CallState(Struct):
     tried: bool = False
     answered: bool = False
     failures: int = 0
+    backoff: Backoff | None = None  # while calls fail
 
 
 class Bootstrap:
@@ -264,6 +266,7 @@ class Bootstrap:
             elif c.kind == HELLO and self._protocol.existing is not None:
                 delay_s = max(period_s * WAITING_PERIODS, took_s)
             state.failures = 0
+            state.backoff = None
             state.answered = True
             if reason := reply.get("reason"):
                 self._limited.info(
@@ -271,7 +274,8 @@ class Bootstrap:
                 )
         except Exception as e:  # a network error, another program or another version: retry later
             state.failures += 1
-            delay_s = min(2.0, period_s * 2**state.failures)
+            state.backoff = state.backoff or Backoff(2 * period_s, 2.0, jitter=NO_JITTER)
+            delay_s = state.backoff.next_s()
             if c.kind == JOIN:
                 self._protocol.leader = ""  # others may know who leads now
             waiting = isinstance(e, (TimeoutError, ConnectionRefusedError))

@@ -9,9 +9,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from itertools import batched
 from typing import Any, NamedTuple
 
-import orjson
-
 from rostra.mesh.fields import Json
+from rostra.runtime import fast_json
 from rostra.runtime.concurrency.slices import ESSENTIAL, in_slices, next_slice
 from rostra.server.state.engine.rows import KVRow, SessionRow, session_row
 from rostra.server.state.key_value.session import LOCK_DELAY_MS_MAX
@@ -53,7 +52,7 @@ class Consul:
 
     async def request(self, method: str, path: str, body: object = None, *, accepts: Sequence[int] = ()) -> Reply:
         """Send `body`: bytes unchanged, anything else as JSON. The status must be 200, or one of `accepts`."""
-        data = body if body is None or isinstance(body, bytes) else orjson.dumps(body)
+        data = body if body is None or isinstance(body, bytes) else fast_json.dumps(body)
         reply = await self._send(method, f"/v1/{path}", data)
         is_from_proxy = reply.status == 401 and "ACL support disabled" not in reply.text
         if is_from_proxy or reply.status not in (200, *accepts):
@@ -130,7 +129,7 @@ class Consul:
 
 def _decoded(data: bytes) -> Any:
     try:
-        return orjson.loads(data)
+        return fast_json.loads(data)
     except ValueError:
         raise Unavailable("the response is not JSON: check that -from names the HTTP API of a Consul agent") from None
 

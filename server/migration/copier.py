@@ -12,8 +12,7 @@ import sys
 import uuid
 from contextlib import suppress
 
-import orjson
-
+from rostra.runtime import fast_json
 from rostra.server.node.server_node import ServerNode
 from rostra.server.state.access.acl import MANAGEMENT, DeleteTokens, SetToken
 from rostra.wire.errors import Conflict, NoLeader
@@ -46,14 +45,14 @@ class Copier:
         assert process.stdout is not None
         line = b""
         with suppress(OSError, RuntimeError, ValueError):  # the process has exited, or the line is too long
-            process.stdin.write(orjson.dumps(job) + b"\n")
+            process.stdin.write(fast_json.dumps(job) + b"\n")
             self._unanswered += 1
             while self._unanswered and (line := await process.stdout.readline()):
                 self._unanswered -= 1
         if self._unanswered or not line.endswith(b"\n"):
             await self._kill()
             raise Conflict(f"the copier has stopped: see the process log of server {self._node.name}")
-        result: CopyResult = orjson.loads(line)
+        result: CopyResult = fast_json.loads(line)
         if result["error"]:
             raise Conflict(f"server {self._node.name} {result['error']}")
         return result
@@ -70,7 +69,7 @@ class Copier:
         except OSError as error:
             raise Conflict(f"server {self._node.name} cannot start the copier: {error.strerror}") from None
         assert process.stdin is not None
-        process.stdin.write(orjson.dumps({"consul": self._access, "socket": self._socket, "token": token}) + b"\n")
+        process.stdin.write(fast_json.dumps({"consul": self._access, "socket": self._socket, "token": token}) + b"\n")
         self._unanswered = 0
         return process
 

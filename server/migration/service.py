@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import aiohttp
-import orjson
 
 from rostra.mesh.fields import Json
+from rostra.runtime import fast_json
 from rostra.runtime.clients.client_tls import context_from_pems
 from rostra.runtime.concurrency.tasks import Tasks
 from rostra.runtime.migration.front import RELAY_HEADER
@@ -83,7 +83,7 @@ class MigrationService:
         opened = await self._keys.opened([(_SECRET_NAME, row.credentials)])
         if not opened:
             raise Conflict("no reachable server has the key to the credentials for Consul")
-        access = orjson.loads(opened[_SECRET_NAME])
+        access = fast_json.loads(opened[_SECRET_NAME])
         async with _connected(access) as consul:
             while self._is_current(row):
                 if self._node.is_leader:
@@ -191,7 +191,7 @@ class MigrationService:
 
     async def _follow(self, consul: Consul, request: StepRequest, token: str) -> Outcome:
         access = request["consul"]
-        credentials = orjson.dumps(access).decode()
+        credentials = fast_json.dumps(access).decode()
         outcome = Outcome()
         own: list[str] = []
         if (row := self._node.tables.migration.get("")) is None:

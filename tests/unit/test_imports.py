@@ -108,7 +108,13 @@ COMPOSITION = {
 #: Libraries, and the parts that may import them; any other may be imported anywhere outside of the pure parts. One
 #: module makes loggers, and the rest asks it. The proxy has a small one of its own, which needs neither library.
 LIBRARIES = {
-    "aiohttp": ("agent.migration", "agent.telemetry.outbox", "runtime.clients.http_client", "server.migration"),
+    "aiohttp": (
+        "agent.migration",
+        "agent.telemetry.outbox",
+        "agent.telemetry.metrics_port",
+        "runtime.clients.http_client",
+        "server.migration",
+    ),
     "yarl": ("agent.migration", "runtime.clients.http_client", "server.migration"),
     "dnslib": ("agent.migration", "dns"),
     "azure": ("agent.cluster.clouds",),
@@ -124,6 +130,7 @@ LIBRARIES = {
     "logging": ("runtime.observability.log",),
     # The CLI would start more slowly with it.
     "msgspec": ("agent", "connect_proxy", "dns", "server", "wire.codec"),
+    "orjson": ("runtime.fast_json",),
     "pysyncobj": ("server.raft",),
     "re2": ("wire.values.pattern",),
     "sortedcontainers": ("server.state",),

@@ -13,8 +13,6 @@ from contextlib import suppress
 from functools import partial
 from urllib.parse import quote
 
-import orjson
-
 from rostra.acl.authorizer import DENIED
 from rostra.agent.api import no_dc_route
 from rostra.agent.api.site_warnings import site_warnings
@@ -46,6 +44,7 @@ from rostra.agent.views.api_json import Json, check_json, location_json, proxy_j
 from rostra.agent.views.filter_fields import CHECK_FIELDS, SERVICE_FIELDS
 from rostra.mesh.fields import Table
 from rostra.mesh.proxy_config import warnings
+from rostra.runtime import fast_json
 from rostra.runtime.concurrency.slices import each_in_slices, joined
 from rostra.runtime.consul_version import CURRENT
 from rostra.runtime.parsing.filter import Fields
@@ -329,7 +328,7 @@ async def _by_id[R: (ServiceRow, CheckRow)](
         if shown is None:
             hides = True
         elif is_meant is None or is_meant(shown):
-            members.append(orjson.dumps({row.id: shown})[1:-1])
+            members.append(fast_json.dumps({row.id: shown})[1:-1])
     headers = {"Content-Type": JSON_TYPE} | acl_filtered_header(request, hides) | anonymous(request, agent)
     return Response(200, await joined(members, b",", b"{", b"}"), headers)
 

@@ -7,7 +7,6 @@ implemented in `acl.intention`. A source at a linked site is written `peer:NAME/
 from collections.abc import Mapping
 from typing import Any
 
-import orjson
 from msgspec.structs import replace
 
 from rostra.acl.intention import ANY, Origin, applies, decide
@@ -38,6 +37,7 @@ from rostra.mesh.entries import INTENTIONS, decode
 from rostra.mesh.fields import Json, Table
 from rostra.mesh.kinds.intentions import drain_ms, open_connections
 from rostra.mesh.lint import listed_names, padded, unnameable
+from rostra.runtime import fast_json
 from rostra.runtime.concurrency.slices import each_in_slices, sorted_in_slices
 from rostra.server.state.engine.rows import IntentionRow, read_row
 from rostra.server.state.mesh.intention import DeleteIntention, Intentions, IntentionsFor, SetIntention
@@ -265,7 +265,7 @@ def _matched_sources(names: list[str], origins: tuple[Origin, ...]) -> Rendering
     def is_for(encoded: bytes, origin: Origin) -> bool:
         if not origin.site and b'"SourcePeer":' not in encoded:
             return True
-        shown = orjson.loads(encoded)
+        shown = fast_json.loads(encoded)
         one = HttpIntention(shown["SourceName"], "", shown["Action"], peer=shown.get("SourcePeer", ""))
         return applies(one._replace(is_local_deny=is_local_deny(one.action, shown["Meta"])), origin)
 

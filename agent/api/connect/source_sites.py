@@ -2,7 +2,6 @@
 
 from typing import NamedTuple
 
-import orjson
 from msgspec import to_builtins
 
 from rostra.acl.intention import HERE, Intention, Origin, decide
@@ -16,6 +15,7 @@ from rostra.agent.proxies.snapshots.upstreams import entries_in
 from rostra.agent.views.api_json import Shape
 from rostra.connect_proxy.snapshot import Site
 from rostra.mesh.entries import MESH_KEY
+from rostra.runtime import fast_json
 from rostra.server.state.engine.rows import IntentionRow, RootRow, read_row
 from rostra.server.state.federation.exports import ExportedPeers
 from rostra.server.state.federation.site_trust import SiteTrusts
@@ -49,7 +49,7 @@ async def site_roots(request: Request, agent: Agent) -> Response:
     tls = entries_in(mesh.rows).get(MESH_KEY, {}).get("TLS", {})
 
     def join(parts: list[bytes]) -> bytes:
-        sites = tuple(Site.read(orjson.loads(part)) for part in parts)
+        sites = tuple(Site.read(fast_json.loads(part)) for part in parts)
         return dump_json({"Sites": to_builtins(sites), "Anchors": anchors_of(issuers, sites), "TLS": tls})
 
     return await request.reads.answer(SiteTrusts(), _SITE.view(issuers, repr(tls), join=join))

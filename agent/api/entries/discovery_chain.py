@@ -2,8 +2,6 @@
 
 from contextlib import suppress
 
-import orjson
-
 from rostra.acl.authorizer import Authorizer
 from rostra.agent.api.entries.request_body import body_of, read_table
 from rostra.agent.context import Agent
@@ -20,6 +18,7 @@ from rostra.mesh.fields import (
     Table,
 )
 from rostra.mesh.kinds.parts import DURATION, MESH_GATEWAY, PROTOCOL
+from rostra.runtime import fast_json
 from rostra.server.state.engine.rows import ConfigEntryRow, read_row
 from rostra.server.state.federation.site_trust import SiteTrustRow, SiteTrusts
 from rostra.server.state.mesh.ca import Roots
@@ -93,7 +92,7 @@ async def chain(request: Request, agent: Agent) -> Response:
     )
 
     def join(parts: list[bytes]) -> bytes:
-        find = {key_of(entry): entry for entry in map(orjson.loads, parts)}.get
+        find = {key_of(entry): entry for entry in map(fast_json.loads, parts)}.get
         compiled = compile_chain(service, find, options)
         shown = _chain_json(service, compiled.chain, find, options)
         return dump_json({"Chain": shown} | ({"Explanation": compiled.reasons} if is_explained else {}))

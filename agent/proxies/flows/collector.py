@@ -16,8 +16,6 @@ from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any
 
-import orjson
-
 from rostra.acl.intention import HERE
 from rostra.agent.cluster.interface import Servers
 from rostra.agent.definitions.proxy_kinds import PROXIES
@@ -29,6 +27,7 @@ from rostra.agent.proxies.xds.authorization.jwt_reasons import FAILURE_PREFIX, O
 from rostra.agent.registration.proxy_choice import service_of
 from rostra.mesh.flows import DENIED, FLOWS_MAX, MINUTE, SOURCE, Counts, Flow, FlowQuery
 from rostra.mesh.proxy_limits import BY_RULE
+from rostra.runtime import fast_json
 from rostra.runtime.clocks.trusted_clock import TrustedClock
 from rostra.runtime.concurrency.tasks import Tasks, shield, wait_at_most
 from rostra.runtime.observability import log as logging
@@ -323,6 +322,6 @@ def refetch(envoys: Envoys, lines: bytes) -> None:
 
 def _providers(line: bytes) -> Iterator[str]:
     with suppress(ValueError, AttributeError, KeyError, TypeError):  # an agent restart truncates one line
-        for key, value in orjson.loads(line)["jwt"].items():
+        for key, value in fast_json.loads(line)["jwt"].items():
             if key.startswith(FAILURE_PREFIX) and value["message"].startswith(OF_OTHER_KEYS):
                 yield key.removeprefix(FAILURE_PREFIX)

@@ -5,7 +5,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Container
 
-import orjson
+from rostra.runtime import fast_json
 
 WAITING_BYTES_MAX = 8 << 20
 _ROW_BYTES_MAX = 8 << 10
@@ -38,8 +38,8 @@ class RecordQueue:
         """
         self._lost += lost
         try:
-            self.hear(b"".join(orjson.dumps([proxy_id, row])[:_ROW_BYTES_MAX] + b"\n" for row in rows))
-        except orjson.JSONEncodeError:
+            self.hear(b"".join(fast_json.dumps([proxy_id, row])[:_ROW_BYTES_MAX] + b"\n" for row in rows))
+        except fast_json.JSONEncodeError:
             self._lost += len(rows)
 
     async def news(self) -> None:

@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-import orjson
 from msgspec.structs import replace
 
 from rostra.acl import intention
@@ -29,6 +28,7 @@ from rostra.connect_proxy.session import Refusal
 from rostra.connect_proxy.snapshot import ProxySnapshot
 from rostra.mesh.fields import Json
 from rostra.mesh.gateways import API, INGRESS, TERMINATING
+from rostra.runtime import fast_json
 from rostra.runtime.caches.limited_map import LimitedMap
 
 #: The limit on the callers that are draining. Further callers get no drain time.
@@ -83,10 +83,10 @@ def parse_reports(lines: bytes) -> list[Json]:
     reports = []
     for line in lines.splitlines():
         try:
-            reports.append(orjson.loads(line))
+            reports.append(fast_json.loads(line))
         except ValueError:  # bytes that are not UTF-8, raw or as octal escapes, must not hide a caller
             with suppress(ValueError):
-                reports.append(orjson.loads(re.sub(r"(\\\\)|\\(?=\d)", r"\1", line.decode(errors="replace"))))
+                reports.append(fast_json.loads(re.sub(r"(\\\\)|\\(?=\d)", r"\1", line.decode(errors="replace"))))
     return reports
 
 
@@ -285,7 +285,7 @@ def _may_allow(rules: _RequestRules, method: str, path: str, jwt: str) -> bool:
 def _tokens_in(metadata: str) -> dict[str, Json] | None:
     """Return the payloads in the JWT filter's metadata by provider, or None if the text is cut off."""
     try:
-        found = {} if metadata.strip() == "-" else orjson.loads(metadata)
+        found = {} if metadata.strip() == "-" else fast_json.loads(metadata)
     except ValueError:
         return None
     prefix = "jwt_payload_"

@@ -1,51 +1,22 @@
 // The differences between two texts, line by line.
 
 import { counted, cut, html } from "./parts.js";
+import { diffArrays } from "./vendor/jsdiff.js";
 
 const CONTEXT_LINES = 3;
 const SHOWN_LINES_MAX = 2000;
 const LINE_CHARS_MAX = 20_000;
-/** With more pairs of lines than this, the part that differs is shown as removed and added as a whole. */
-const PAIRS_MAX = 4_000_000;
+/** With more changed lines than this, the texts are shown as removed and added as a whole. */
+const EDITS_MAX = 4000;
 const ELEMENTS = { "-": "del", "+": "ins" };
 
 const signed = (sign, lines) => lines.map((line) => [sign, line]);
 
-/** Keeps the longest common subsequence. */
-function aligned(before, after) {
-  if (before.length * after.length > PAIRS_MAX) return [...signed("-", before), ...signed("+", after)];
-  const width = after.length + 1;
-  const common = new Uint16Array((before.length + 1) * width);
-  const at = (i, j) => common[i * width + j];
-  for (let i = before.length - 1; i >= 0; i--) {
-    for (let j = after.length - 1; j >= 0; j--) {
-      common[i * width + j] = before[i] === after[j] ? at(i + 1, j + 1) + 1 : Math.max(at(i + 1, j), at(i, j + 1));
-    }
-  }
-  const lines = [];
-  let i = 0;
-  let j = 0;
-  while (i < before.length && j < after.length) {
-    const sign = before[i] === after[j] ? " " : at(i + 1, j) >= at(i, j + 1) ? "-" : "+";
-    lines.push([sign, sign === "+" ? after[j] : before[i]]);
-    if (sign !== "+") i++;
-    if (sign !== "-") j++;
-  }
-  return [...lines, ...signed("-", before.slice(i)), ...signed("+", after.slice(j))];
-}
-
 /** Returns [sign, line] for each line of two lists. The sign is "-", "+" or " ". */
 export function compared(before, after) {
-  const shorter = Math.min(before.length, after.length);
-  let head = 0;
-  while (head < shorter && before[head] === after[head]) head++;
-  let tail = 0;
-  while (head + tail < shorter && before.at(-1 - tail) === after.at(-1 - tail)) tail++;
-  return [
-    ...signed(" ", before.slice(0, head)),
-    ...aligned(before.slice(head, before.length - tail), after.slice(head, after.length - tail)),
-    ...signed(" ", before.slice(before.length - tail)),
-  ];
+  const changes = diffArrays(before, after, { maxEditLength: EDITS_MAX });
+  if (!changes) return [...signed("-", before), ...signed("+", after)];
+  return changes.flatMap(({ added, removed, value }) => signed(added ? "+" : removed ? "-" : " ", value));
 }
 
 /** An invisible character could hide a difference, or reorder the text around it. */

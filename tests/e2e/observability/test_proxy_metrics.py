@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import pytest
 
-from rostra.agent.telemetry.proxy_metrics import CONNECTIONS_MAX
+from rostra.agent.telemetry.metrics_port import CONNECTIONS_MAX
 from tests.support.processes import ROSTRA, Agent, EchoServer, Processes, eventually, free_port
 from tests.support.traffic import At, ask, caller, heard, needs_envoy, serve, status
 

@@ -1,16 +1,15 @@
 """Every command that reads a user's text file accepts and refuses the same things."""
 
 import ast
-import io
 import json
 import sys
+from itertools import repeat
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 import rostra.cli
-from tests.support.saved_files import SAVED_AS
+from tests.support.saved_files import SAVED_AS, stdin_of
 
 RULES = 'key "köln" {\n  policy = "read"\n}\n'
 ENTRY = 'Kind = "service-defaults"\nName = "web"\nMeta { city = "Köln" }\n'
@@ -115,7 +114,7 @@ def test_a_kv_value_stays_bytes(run):
     "line", ["kv put k -", "exec -", "query set -", "config write -", "acl set-agent-token agent -"]
 )
 def test_endless_stdin_is_refused_at_a_limit(run, monkeypatch, line):
-    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=SimpleNamespace(read1=lambda size: b"y" * size)))
+    monkeypatch.setattr(sys, "stdin", stdin_of(repeat(b"y" * 4096)))
     done, asked = run(line, None)
     assert done.status == 1
     assert asked == []
@@ -124,7 +123,7 @@ def test_endless_stdin_is_refused_at_a_limit(run, monkeypatch, line):
 
 
 def test_an_agent_token_on_stdin_may_come_from_powershell(run, monkeypatch):
-    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(SAVED_AS["powershell"]("s3cret\n"))))
+    monkeypatch.setattr(sys, "stdin", stdin_of([SAVED_AS["powershell"]("s3cret\n")]))
     assert run("acl set-agent-token agent -", None)[1][0].json() == {"Token": "s3cret"}
 
 

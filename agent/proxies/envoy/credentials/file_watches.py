@@ -27,6 +27,7 @@ from rostra.agent.proxies.xds.program import user_ids
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.concurrency.tasks import Tasks, retry
 from rostra.runtime.observability import log as _log
+from rostra.runtime.parsing.inputs import decode_lossily
 from rostra.runtime.parsing.pem import as_pem
 from rostra.runtime.storage.background_writer import BackgroundWriter
 from rostra.runtime.storage.files import write_if_changed
@@ -237,7 +238,7 @@ def _version_of(source: Source, contents: list[bytes]) -> Version:
 def checked(kind: str, paths: Sequence[str], contents: Sequence[bytes]) -> tuple[str, ...]:
     """Return the text to send to Envoy for each file. Raises ValueError, without its content, if one is incomplete."""
     if kind == JWKS:
-        text = contents[0].decode("utf-8-sig", errors="replace")
+        text = decode_lossily(contents[0])
         with suppress(ValueError, LookupError, TypeError, RecursionError):
             listed = json.loads(text)["keys"]
             if keys := signing_keys(listed):

@@ -24,6 +24,7 @@ from rostra.acl.claims import signing_keys
 from rostra.agent.proxies.xds.filters.jwt_keys import FetchSettings, KeySource
 from rostra.runtime.clients.client_tls import client_context, without_revoked_roots
 from rostra.runtime.clients.http_client import ConnectionFailed, Direct, NotConnected, Tls, Unreachable, fetch
+from rostra.runtime.concurrency.backoff import NO_JITTER, Backoff
 from rostra.runtime.concurrency.side_threads import SideThreads
 from rostra.runtime.concurrency.tasks import Tasks, retry, wait_at_most
 from rostra.runtime.observability import log as _log
@@ -60,7 +61,7 @@ class KeyWatch:
         self._stored: str | None = ""  # None if the file's content is not known
         self._writer = BackgroundWriter(stored_at)
         self._failure = self._rejection = ""
-        self._first_pause_s = REFETCH_S / 16  # until there are keys; each fetch doubles it
+        self._first_pauses = Backoff(REFETCH_S / 8, REFETCH_S, jitter=NO_JITTER)  # until there are keys
         self._fetched_at = -math.inf
         self._has_connected = False
         self._is_requested = False
@@ -135,7 +136,7 @@ class KeyWatch:
         """Return the time from the end of the last fetch to the next one."""
         interval_s = self._settings.interval_s
         if self._failure and not self._fetched:
-            return self._first_pause_s
+            return self._first_pauses.last_s or REFETCH_S / 16
         if self._failure:
             return min(max(interval_s, REFETCH_S / 2), REFETCH_S)
         return min(interval_s, REFETCH_S) if self._is_requested else interval_s
@@ -156,7 +157,7 @@ class KeyWatch:
             self._failure = ""
         finally:
             self._fetched_at = asyncio.get_running_loop().time()
-            self._first_pause_s = min(2 * self._first_pause_s, REFETCH_S)
+            self._first_pauses.next_s()
         self.is_ready.set()
         self._notify()
 
@@ -219,16 +220,15 @@ async def fetch_keys(url: str, ca_pem: str, settings: FetchSettings) -> str:
     trust = await _FETCH_THREADS.run(_trust, ca_pem) if url.startswith("https:") else ""
     clock = asyncio.get_running_loop().time
     deadline = clock() + settings.timeout_s
-    backoff_s = settings.backoff_s
+    backoff = Backoff(settings.backoff_s, settings.backoff_max_s, jitter=(0, 1), uniform=_random.uniform)
     for _ in range(settings.retries):
         try:
             return await _FETCH_THREADS.run(_fetch_once, url, trust, settings, deadline - clock())
         except ConnectionFailed:
-            pause_s = _random.uniform(0, backoff_s)
+            pause_s = backoff.next_s()
             if clock() + pause_s >= deadline:
                 raise
         await asyncio.sleep(pause_s)
-        backoff_s = min(2 * backoff_s, settings.backoff_max_s)
     return await _FETCH_THREADS.run(_fetch_once, url, trust, settings, deadline - clock())
 
 

@@ -9,10 +9,11 @@ import math
 import re
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+from rostra.agent.checks.http import Exchange
 from rostra.agent.proxies.envoy.admin import ask_admin
 from rostra.agent.proxies.envoy.instances import Envoys
 from rostra.agent.proxies.envoy.monitoring import grpc_authorization
@@ -22,6 +23,7 @@ from rostra.connect_proxy.application_probe import listening_address
 from rostra.mesh.kinds.extensions import EXT_AUTHZ, INBOUND, Authorizer
 from rostra.wire.conventions.refused_traffic import REFUSES_SOME, Problem
 from rostra.wire.errors import Timeout
+from rostra.wire.http.response import Malformed, Response
 from rostra.wire.values.durations import SECOND
 
 if TYPE_CHECKING:
@@ -165,11 +167,17 @@ async def _test(server: Authorizer, calls: _Calls) -> str:
 
 async def _connect(server: Authorizer, *, sends_request: bool) -> None:
     """Connect to the server, and optionally expect a verdict on an HTTP request. Raises OSError."""
-    reader, writer = await asyncio.open_connection(listening_address(server.host, server.port), server.port)
-    try:
-        if sends_request:
-            writer.write(f"GET {server.path_prefix}/ HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
-            if not re.match(rb"HTTP/1\.\d [1-4]", await reader.read(4096)):
-                raise OSError("it responds with a server error, or not with HTTP")
-    finally:
-        writer.close()
+    request = f"GET {server.path_prefix}/ HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()
+    exchange = Exchange(request, Response(0, has_body=False))
+    transport, _ = await asyncio.get_running_loop().create_connection(
+        lambda: exchange if sends_request else asyncio.Protocol(),
+        listening_address(server.host, server.port),
+        server.port,
+    )
+    with closing(transport), suppress(Malformed):
+        if not sends_request:
+            return
+        await exchange.decided
+        if exchange.response.status < 500:
+            return
+    raise OSError("it responds with a server error, or not with HTTP")

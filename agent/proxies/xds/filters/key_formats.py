@@ -12,6 +12,7 @@ from rostra.acl.claims import signing_keys
 from rostra.acl.headers import ascii_host
 from rostra.mesh.fields import FieldError, Json
 from rostra.mesh.kinds.parts import is_changeable
+from rostra.runtime.parsing.inputs import decode_lossily
 
 #: The members of a key that Envoy reads.
 _MEMBERS = ("kty", "kid", "alg", "crv", "n", "e", "x", "y", "k")
@@ -77,7 +78,7 @@ def has_certificates(text: str, *, is_encoded: bool = False) -> bool:
 def _keys_in(encoded: str) -> list[dict[str, str]]:
     try:
         data = base64.b64decode(encoded)
-        keys = json.loads(data.decode(json.detect_encoding(data), errors="replace"))["keys"]
+        keys = json.loads(decode_lossily(data))["keys"]
         return [
             {name: key[name].encode(errors="replace").decode() for name in _MEMBERS if isinstance(key.get(name), str)}
             for key in signing_keys(keys)

@@ -6,7 +6,6 @@ import errno
 import ipaddress
 import json
 import os
-import re
 import ssl
 import time
 import urllib.error
@@ -26,12 +25,6 @@ READY_S = 30
 TOKEN_VARIABLES = ("ROSTRA_HTTP_TOKEN_FILE", "ROSTRA_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE", "CONSUL_HTTP_TOKEN")
 SECRET_CHARS_MAX = 64 << 10
 _ONLY_ONE_WORD = "it should hold a token and nothing else"
-_ENCODINGS = (
-    (rb"\xff\xfe\0\0", "utf-32-le"),
-    (rb"\0\0\xfe\xff", "utf-32-be"),
-    (rb"\xff\xfe|[\t-~]\0", "utf-16-le"),
-    (rb"\xfe\xff|\0[\t-~]", "utf-16-be"),
-)
 #: ssl.VERIFY_X509_PARTIAL_CHAIN, which has no name before Python 3.10.
 _PARTIAL_CHAIN = 0x80000
 
@@ -265,9 +258,8 @@ def read_secret(path, may_be_empty=False):
     """
     with open(path, "rb") as file:
         data = file.read(4 * SECRET_CHARS_MAX + 8)
-    encoding = next((name for start, name in _ENCODINGS if re.match(start, data)), "utf-8")
     try:
-        secret = clean_secret(data.decode(encoding), path)
+        secret = clean_secret(data.decode(json.detect_encoding(data)), path)
     except UnicodeDecodeError:
         raise OSError(errno.EINVAL, "not UTF-8 text; save it as UTF-8", path) from None
     if " " in secret or not (secret or may_be_empty):

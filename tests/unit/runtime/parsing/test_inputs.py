@@ -1,10 +1,9 @@
 """The reader of users' files and secrets."""
 
-import io
 import json
 import os
 import sys
-from types import SimpleNamespace
+from itertools import repeat
 
 import pytest
 
@@ -13,7 +12,7 @@ from rostra.runtime.parsing.inputs import InputError
 from rostra.runtime.parsing.pem import read_pem
 from rostra.server.node.policies import grants_in
 from rostra.wire.values.durations import parse_duration
-from tests.support.saved_files import SAVED_AS
+from tests.support.saved_files import SAVED_AS, stdin_of
 
 TEXT = 'name = "Köln \U0001f600"\n\nport = 1\n'
 
@@ -43,8 +42,7 @@ def test_every_encoding_and_line_end_reads_like_clean_utf8(file, form):
 
 @pytest.mark.parametrize("form", SAVED_AS)
 def test_text_that_arrives_byte_by_byte_is_decoded_the_same(monkeypatch, form):
-    data = io.BytesIO(SAVED_AS[form](TEXT))
-    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=SimpleNamespace(read1=lambda _: data.read(1))))
+    monkeypatch.setattr(sys, "stdin", stdin_of(bytes([byte]) for byte in SAVED_AS[form](TEXT)))
     assert inputs.read_text("-") == TEXT
 
 
@@ -79,7 +77,7 @@ def test_missing_files_and_directories_are_named(tmp_path):
     ],
 )
 def test_endless_input_stops_at_the_limit(monkeypatch, read, message):
-    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=SimpleNamespace(read1=lambda size: b"y" * size)))
+    monkeypatch.setattr(sys, "stdin", stdin_of(repeat(b"y" * 4096)))
     assert error_of(read) == message
 
 
@@ -105,13 +103,11 @@ def test_an_invalid_secret_is_refused_without_being_repeated(text):
         ("1e999", "the number '1e999' is too large"),
         ('"\\ud800"', hcl.LONE_SURROGATE),
         ('"\\uDC00\\ud800"', hcl.LONE_SURROGATE),
-        ("[" * 9000, "nested more than 100 levels deep"),
     ],
-    ids=["long", "infinite", "surrogate", "reversed", "deep"],
+    ids=["long", "infinite", "surrogate", "reversed"],
 )
 def test_json_and_hcl_refuse_the_same_values_in_the_same_words(value, reason):
-    assert error_of(inputs.parse_json, f'\n{{"a": {value}}}', "f").startswith("f:2:")
-    assert error_of(inputs.parse_json, f'{{"a": {value}}}').endswith(reason)
+    assert error_of(inputs.parse_json, f'{{"a": {value}}}', "f") == f"f: {reason}"
     for text in (f'{{"a": {value}}}', f"a = {value}"):
         with pytest.raises(hcl.SyntaxProblem) as raised:
             hcl.parse_hcl(text, "f")
@@ -120,7 +116,18 @@ def test_json_and_hcl_refuse_the_same_values_in_the_same_words(value, reason):
 
 @pytest.mark.parametrize("word", ["NaN", "Infinity", "-Infinity"])
 def test_json_has_only_finite_numbers(word):
-    assert error_of(inputs.parse_json, f"[{word}]", "f") == f"f:1:2: {word} is not a number that JSON allows"
+    assert error_of(inputs.parse_json, f"[{word}]", "f") == f"f: {word} is not a number that JSON allows"
+
+
+def test_deep_nesting_is_refused():
+    assert error_of(inputs.parse_json, "[" * 1_000_000, "f") == "f: it is nested too deeply"
+    with pytest.raises(hcl.SyntaxProblem, match="nested more than 100 levels deep"):
+        hcl.parse_hcl("a = " + "[" * 9000, "f")
+
+
+def test_invalid_byte_in_a_late_line_is_reported_with_its_line(file):
+    name = file(b"a\n" * 50_000 + b"\xf6\n")
+    assert error_of(lambda: list(inputs.read_lines(name))).startswith(f"{name}:50001: not UTF-8 text")
 
 
 def test_the_limits_of_json_do_not_apply_inside_strings():
