@@ -66,7 +66,7 @@ UDP_BUFFER_BYTES = 4 << 20
 LINE_BYTES_MAX = 2 << 20
 _KEPT_BYTES = 300
 #: Check for overload after this many datagrams.
-_LOOK_EVERY = 64
+_BACKLOG_CHECK_EVERY = 64
 #: Linux's SO_MEMINFO socket option returns nine numbers. We read two: the queued bytes and the dropped datagrams.
 _SO_MEMINFO = 55
 _MEMINFO = struct.Struct("I28xI")
@@ -443,7 +443,7 @@ class _UdpProtocol(asyncio.DatagramProtocol):
     def __init__(self, server: DnsServer, udp: socket.socket) -> None:
         self._server = server
         self._backlog = Backlog(partial(_waiting_and_lost, udp), perf_counter)
-        self._until_look = _LOOK_EVERY
+        self._until_backlog_check = _BACKLOG_CHECK_EVERY
         self._resolver = server.resolver
         self._fast_path: dict[bytes, Draw] = server.resolver.fast_path
         self._blocked = False
@@ -453,17 +453,17 @@ class _UdpProtocol(asyncio.DatagramProtocol):
         self._sendto = self._transport.sendto
 
     def datagram_received(self, data: bytes, addr: _Address) -> None:
-        self._until_look -= 1
-        if self._until_look <= 0:
+        self._until_backlog_check -= 1
+        if self._until_backlog_check <= 0:
             if not self._backlog.admits(addr):
                 self._resolver.dropped += 1
                 return
-            self._until_look = 0 if self._backlog.is_behind else _LOOK_EVERY
-        draw = self._fast_path.get(data[2:])
-        if draw is not None and not self._blocked:
+            self._until_backlog_check = 0 if self._backlog.is_behind else _BACKLOG_CHECK_EVERY
+        render = self._fast_path.get(data[2:])  # the query without its ID
+        if render is not None and not self._blocked:
             self._resolver.fast_path_hits += 1
             try:
-                self._sendto(data[:2] + draw(), addr)
+                self._sendto(data[:2] + render(), addr)
             except OSError:
                 pass  # the sender's address is unusable, or the send buffer is full
         else:

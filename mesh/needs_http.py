@@ -54,6 +54,17 @@ def lost_protections_of(service: str, find: Find, sidecars: Sequence[Json], term
     return found
 
 
+def l7_sources(intentions: Json) -> list[str]:
+    """Return the sources of a service-intentions entry that a TCP listener denies, because it sees no requests."""
+    sources = (one for one in intentions.get("Sources", ()) if one.get("Action") != "deny")
+    return [one["Name"] for one in sources if one.get("Permissions") or "JWT" in intentions]
+
+
+def uses_tcp(sidecar: Json, find: Find) -> bool:
+    """Return whether a sidecar with this `proxy` block serves its service as TCP."""
+    return _is_tcp(merged(sidecar, find))
+
+
 def _of_gateway(gateway: Json, own: Sequence[Extension], closing: Sequence[Extension]) -> set[str]:
     name = gateway["Name"]
     if gateway["Kind"] != API_GATEWAY:

@@ -1,6 +1,6 @@
 """Refuse a change of configuration entries after which a service's proxies could not apply one of its protections.
 
-The change may add the protection, or take away the protocol that it needs. This module reads what
+The change may add the protection, or take away the protocol that it or an L7 intention needs. This module reads what
 `mesh/needs_http.py` needs, with the writer's token.
 """
 
@@ -12,10 +12,11 @@ from rostra.agent.api.site_warnings import Rows
 from rostra.agent.definitions.proxy_kinds import SIDECAR
 from rostra.agent.proxies.snapshots.upstreams import entries_in
 from rostra.mesh.chain import protocol_of
-from rostra.mesh.entries import GLOBAL, EntryKey, key_of
+from rostra.mesh.entries import GLOBAL, INTENTIONS, EntryKey, key_of
 from rostra.mesh.fields import ERRORS_MAX, Json
 from rostra.mesh.gateways import GATEWAYS, TERMINATING
-from rostra.mesh.needs_http import lost_protections_of
+from rostra.mesh.kinds.parts import HTTP_PROTOCOLS
+from rostra.mesh.needs_http import l7_sources, lost_protections_of, uses_tcp
 from rostra.runtime.concurrency.slices import each_in_slices
 from rostra.server.state.discovery.catalog import BARE_SERVICE_NAMES, Services
 from rostra.server.state.discovery.health import ConnectInstances
@@ -24,6 +25,7 @@ from rostra.server.state.mesh.config_entry import ChangeEntries, ConfigEntries
 from rostra.wire.errors import Denied
 
 _OF_SERVICE = ("service-defaults", "rate-limit")
+_WITH_PROTOCOL = (GLOBAL[0], "service-defaults")
 _KINDS = (GLOBAL[0], *_OF_SERVICE, *GATEWAYS)
 #: Up to this many services are read by name. For more, whole lists are cheaper.
 _BY_NAME_MAX = 8
@@ -39,7 +41,7 @@ async def lost_by_change(rows: Rows, command: ChangeEntries) -> list[str]:
     if not written and not deleted:
         return []
     with suppress(Denied):  # the servers decide whether the caller may write
-        return await _lost(rows, written, deleted)
+        return await _lost(rows, written, deleted) or await _cut_off(rows, command, written, deleted)
     return []
 
 
@@ -67,6 +69,31 @@ async def _lost(rows: Rows, written: Entries, deleted: set[EntryKey]) -> list[st
                 lost - lost_protections_of(name, before.get, sidecars.get(name, ()), old_gateways.get(name, ""))
             )
     return found[:ERRORS_MAX]
+
+
+async def _cut_off(rows: Rows, command: ChangeEntries, written: Entries, deleted: set[EntryKey]) -> list[str]:
+    """Return a message for each service whose L7 intentions would deny calls, because its sidecars change to tcp."""
+    changed = {key for key in written.keys() | deleted if key[0] in _WITH_PROTOCOL}
+    names = {name for kind, name in changed if protocol_of(name, written.get)[0] not in HTTP_PROTOCOLS}
+    if not names:
+        return []
+    is_wide = GLOBAL in changed or len(names) > _BY_NAME_MAX
+    intentions = await _read(rows, [(INTENTIONS, name) for name in ([""] if is_wide else names)])
+    intentions |= {key_of(entry): entry for entry in command.writes if entry["Kind"] == INTENTIONS}
+    gone = {named.lower() for named in command.deletes}
+    callers = {key[1]: l7_sources(entry) for key, entry in intentions.items() if "/".join(key) not in gone}
+    services = {name for name, sources in callers.items() if sources}
+    if not services:
+        return []
+    before = await _read(rows, [(kind, "") for kind in _WITH_PROTOCOL])
+    after = {key: entry for key, entry in before.items() if key not in deleted} | dict(written)
+    sidecars = await _sidecars(rows, None if is_wide else services, after)
+    return [
+        f"{name} would use tcp, so its L7 intentions would deny all calls from {', '.join(callers[name][:5])}: "
+        "change those intentions first"
+        async for name in each_in_slices(sorted(services))
+        if any(uses_tcp(one, after.get) and not uses_tcp(one, before.get) for one in sidecars.get(name, ()))
+    ][:ERRORS_MAX]
 
 
 def _protects(entry: Json) -> bool:

@@ -78,6 +78,8 @@ def _records(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
 def _default_interface() -> str:
     """Return the interface name of the IPv4 default route with the lowest metric, or "" if there is none."""
     with suppress(OSError), open("/proc/net/route", encoding="utf-8", errors="replace") as lines:
-        routes = [fields for fields in map(str.split, lines) if fields[1:2] == fields[7:8] == ["00000000"]]
-        return min(routes, key=lambda fields: int(fields[6]))[0] if routes else ""
+        columns = next(lines, "").split()
+        routes = (dict(zip(columns, line.split())) for line in lines)
+        defaults = [route for route in routes if route.get("Destination") == route.get("Mask") == "00000000"]
+        return min(defaults, key=lambda route: int(route["Metric"]))["Iface"] if defaults else ""
     return ""

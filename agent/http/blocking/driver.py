@@ -213,7 +213,7 @@ async def _wait_for_change(reads: Reads, deadline: float) -> bool:
     watches = {one: one.source.results.live(one.query, token=reads.request.token) for one in reads.dependencies}
     first = reads.dependencies[0]
     if len(watches) == 1 and first.role != "optional":  # the watch wakes these waiters in batches
-        if watches[first] is not first.watch:
+        if watches[first] is not first.watch:  # a new watch: the handler runs again once it has its rows
             return await watches[first].ready(deadline - now())
         return await watches[first].wait_change(first.version, deadline - now())
     return reads.is_ahead_of_index or await _wait_for_any(reads, watches, deadline)

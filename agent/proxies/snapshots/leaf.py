@@ -327,7 +327,9 @@ class Leaves:
             await self._keep(key, held)
 
     def _token_changed(self, key: tuple[str, str], held: _Held, state: TokenState) -> None:
-        if (reason := state.cannot_act_as(key[0])) and self._held.get(key) is held:
+        """Drop a leaf whose token has lost the permission for its service, and tell those who wait for it."""
+        service, _token = key
+        if (reason := state.cannot_act_as(service)) and self._held.get(key) is held:
             self._end(key)
             held.leaf = None
             held.error = Denied(f"{DENIED}: {reason}") if state.exists else Denied(reason, Reason.UNKNOWN_TOKEN)

@@ -267,8 +267,10 @@ class FollowedProxy:
 
         It is valid while the registration, its token and the networks that the proxy may connect to are unchanged.
         """
-        now = (service.row, self._owner.token_of(service), self._owner.targets) if service is not None else None
-        return now == (self.row, self.token, self.targets) and self._rule == self._owner.mesh_rule
+        if service is None:
+            return False
+        current = service.row, self._owner.token_of(service), self._owner.targets, self._owner.mesh_rule
+        return current == (self.row, self.token, self.targets, self._rule)
 
     def _fail(self, error: RostraError) -> None:
         self._owner.failed(self, error)

@@ -650,7 +650,7 @@ class AgentServices(ExternalNodes):
     can_prune = is_copied = False
 
     def listed(self, client: Client) -> dict[str, Json]:
-        super().listed(client)
+        super().listed(client)  # fills `with_agent`
         found = {}
         for name in client.get(path("catalog", "services")):
             for row in client.get(path("health", "service", name)) if name != "consul" else ():

@@ -197,7 +197,7 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
                 left = _count(self._ailments, (check.node, check.service_id), step)
                 if not left or left == step:  # the count has just dropped to 0 or risen from 0
                     for each in paced(self.checked_by(check)):
-                        self._file(each, self.services.rows[each], is_down=self.ailments_of(each) > 0)
+                        self._set_down(each, self.services.rows[each], is_down=self.ailments_of(each) > 0)
 
     def _file_instance(self, key: Pair, old: ServiceRow | None, new: ServiceRow | None) -> None:
         if old is None or new is None or old.tags != new.tags or old.name != new.name:
@@ -206,11 +206,12 @@ class GuardResource(Resource, commands=(SetGuard, ReleaseGuard, AgeLosses), quer
                     self._count_passing(service, step)
         if self.ailments_of(key):
             if old is not None:
-                self._file(key, old, is_down=False)
+                self._set_down(key, old, is_down=False)
             if new is not None:
-                self._file(key, new, is_down=True)
+                self._set_down(key, new, is_down=True)
 
-    def _file(self, key: Pair, service: ServiceRow, *, is_down: bool) -> None:
+    def _set_down(self, key: Pair, service: ServiceRow, *, is_down: bool) -> None:
+        """Record whether an instance is down, and update the counts of passing instances by tag."""
         name = service.name.lower()
         if service.tags and is_down != (key in self.down.get(name, ())):
             self._count_passing(service, -1 if is_down else 1)

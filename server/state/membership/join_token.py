@@ -67,9 +67,10 @@ class SetJoinToken(Struct, ServerCommand, frozen=True):
 
     def apply(self, tx: Tx) -> None:
         table = tx.tables.join_tokens
-        remembered_ms = REMEMBERED_MS if len(table.rows) < TOKENS_MAX else 0
-        for ended in [i for i, row in paced(table.rows.items()) if row.expires_ms + remembered_ms <= tx.at_ms]:
-            tx.delete(table, ended)
+        is_full = len(table.rows) >= TOKENS_MAX  # then expired tokens make room at once
+        forget_until_ms = tx.at_ms if is_full else tx.at_ms - REMEMBERED_MS
+        for expired in [i for i, row in paced(table.rows.items()) if row.expires_ms <= forget_until_ms]:
+            tx.delete(table, expired)
         row: JoinTokenRow = decode_row(
             JoinTokenRow, self.token, "token", id=self.id, create_index=tx.index, modify_index=tx.index
         )

@@ -193,7 +193,7 @@ def differences_on(way, path, listener, conversations):
         end.close()
     differences = []
     for conversation in conversations:
-        direct = play(conversation, listener, lambda: connect_to(listener.getsockname()))
+        direct = play(conversation, listener, lambda: connect_to(listener.getsockname()), is_direct=True)
         proxied = play(conversation, listener, way.connect)
         for side in (CLIENT, SERVER):
             case = Case(path, conversation, side, direct[side], proxied[side])

@@ -283,13 +283,6 @@ def test_indirect_harm_is_named_before_it_is_done(tab, agent, api):  # noqa: F81
     tab.sees("contractor", "also its denies", within=".confirm")
     tab.press("Cancel")
 
-    permissions = [{"Action": "allow", "HTTP": {"PathExact": "/"}}]
-    agent.done("/v1/connect/intentions/exact?source=a&destination=l7", {"Permissions": permissions})
-    tab.open("config?entry=proxy-defaults/global")
-    tab.press("Delete")
-    tab.sees("The protocol of l7 becomes tcp", within=".confirm")
-    tab.press("Cancel")
-
     agent.done("/v1/config", {"Kind": "service-resolver", "Name": "idle", "Subsets": {"v1": {}}})
     tab.open("services?name=idle&tab=routing")
     tab.field("Weight of idle v1").fill("100")

@@ -82,23 +82,36 @@ def generate(seed: int) -> list[Conversation]:
     return found
 
 
-def play(conversation: Conversation, listener: socket.socket, connect: Callable[[], socket.socket]) -> dict[str, Heard]:
+def play(
+    conversation: Conversation, listener: socket.socket, connect: Callable[[], socket.socket], is_direct: bool = False
+) -> dict[str, Heard]:
     """Return what each side hears. The client calls `connect`, and the server accepts at `listener`.
 
-    The backlog of `listener` must be 0, so that one waiting connection fills it.
+    The backlog of `listener` must be 0, so that one waiting connection fills it. With `is_direct`, the server ignores
+    other peers, such as a proxy that repeats the connection of the previous conversation.
     """
     has_ended = threading.Event()
+    client_addresses = []
+
+    def connect_and_note_address() -> socket.socket:
+        sock = connect()
+        client_addresses.append(sock.getsockname())
+        return sock
+
     with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
         if conversation.has_full_backlog:
             stack.enter_context(socket.socket(listener.family)).connect(listener.getsockname())
-        connecting = pool.submit(connect)
+        connecting = pool.submit(connect_and_note_address)
         client = pool.submit(lambda: _Side(CLIENT, connecting.result(), conversation, has_ended).play())
         listener.settimeout(_HANG_S)
         if conversation.has_full_backlog:
             time.sleep(0.2)  # the server is busy
             listener.accept()[0].close()
-        accepted = listener.accept()[0]
+        accepted, peer = listener.accept()
         wait([connecting], _HANG_S)  # an earlier reset would make `connect` itself fail
+        while is_direct and peer not in client_addresses:
+            accepted.close()
+            accepted, peer = listener.accept()
         server = _Side(SERVER, accepted, conversation, has_ended).play()
         while not wait([client], 0.05).done:
             if select.select([listener], [], [], 0)[0]:  # a proxy has taken the connection for refused, and tries again

@@ -68,25 +68,6 @@ function effectOf({ Kind, Name, Sources }) {
   return "Its settings stop applying at once, and the defaults apply.";
 }
 
-const isHttp = (entry) => ["http", "http2", "grpc"].includes(entry?.Protocol ?? entry?.Config?.protocol);
-
-/** L7 permissions deny every call to a service whose protocol is tcp, which is the default. */
-async function servicesCutOff({ Kind, Name }) {
-  if (!["proxy-defaults", "service-defaults"].includes(Kind)) return [];
-  const kinds = ["service-intentions", "service-defaults", "proxy-defaults"];
-  const [intentions, services, [global]] = await Promise.all(kinds.map((kind) => call("GET", `config/${kind}`)));
-  function losesHttp(service) {
-    const own = services.find((one) => one.Name.toLowerCase() === service.toLowerCase() && one.Protocol);
-    return Kind === "proxy-defaults" ? isHttp(global) && !own : own?.Name === Name && isHttp(own) && !isHttp(global);
-  }
-  return intentions
-    .filter((entry) => (entry.JWT || entry.Sources.some((source) => source.Permissions)) && losesHttp(entry.Name))
-    .map(
-      (entry) =>
-        `The protocol of ${entry.Name} becomes tcp, so its intentions about HTTP requests deny all their calls.`,
-    );
-}
-
 function problemOf({ value, error }, title) {
   if (error) return error.message;
   if (value?.constructor !== Object) return "An entry is a JSON object.";
@@ -119,7 +100,7 @@ function Editor({ title, stored, template }) {
     deletion &&
     html`
     <${Action} label="Delete" object="the entry ${title}" effect=${effectOf(stored)}
-      findDependents=${() => servicesCutOff(stored)} command=${deletion.command}
+      command=${deletion.command}
       run=${() => deletion.run().then(draft.discard)} done=${close} />`;
   const current = stored && html`<${Field} label="Current entry" rows="8" readonly value=${shown} />`;
   const owner = stored?.Meta?.["rostra-owner"];

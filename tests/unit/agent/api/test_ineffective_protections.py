@@ -206,6 +206,42 @@ async def test_protocol_that_a_protection_needs_cannot_be_taken_away(api, given)
     assert (await api.put("/v1/config/apply", both)).json["Applied"] is True
 
 
+L7 = entry("service-intentions", "db", Sources=[{"Name": "web", "Permissions": [rule("allow", PathPrefix="/")]}])
+
+
+@pytest.mark.parametrize("protocol", [all_http(), defaults(Protocol="http")])
+async def test_protocol_that_l7_intentions_need_cannot_be_taken_away(api, protocol):
+    with_sidecar(api)
+    api.servers.apply(ChangeEntries((protocol, L7)))
+    named = f"{protocol['Kind']}/{protocol['Name']}"
+    assert "would deny all calls from web" in (await api.call("DELETE", f"/v1/config/{named}")).text
+    assert "would deny all calls from web" in (await api.put("/v1/config", defaults(Protocol="tcp"))).text
+    assert (await api.put("/v1/config/apply", {"Delete": [named, "service-intentions/db"]})).json["Applied"] is True
+
+
+@pytest.mark.parametrize(
+    ("stored", "sidecar"),
+    [
+        ((L7,), None),
+        ((L7,), {"config": {"protocol": "http"}}),
+        ((L7, all_http()), {}),
+        ((intentions("db", web="allow"),), {}),
+    ],
+    ids=["no instance", "protocol of the registration", "protocol of proxy-defaults", "no L7 rule"],
+)
+async def test_protocol_that_no_call_needs_can_be_taken_away(api, stored, sidecar):
+    if sidecar is not None:
+        with_sidecar(api, **sidecar)
+    api.servers.apply(ChangeEntries((defaults(Protocol="http"), *stored)))
+    assert (await api.call("DELETE", "/v1/config/service-defaults/db")).status == 200
+
+
+async def test_service_that_is_cut_off_already_can_change_its_defaults(api):
+    with_sidecar(api)
+    api.servers.apply(ChangeEntries((L7,)))
+    assert (await api.put("/v1/config", defaults(Meta={"team": "a"}))).json is True
+
+
 async def test_required_outbound_authorization_is_refused_for_a_tcp_upstream(api):
     outbound = defaults(REQUIRED | {"Arguments": {"Config": HTTP_SERVICE, "ListenerType": "outbound"}})
     api.servers.apply(Register("n", "10.0.0.1", service={"name": "kv"}))
