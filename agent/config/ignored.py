@@ -80,7 +80,7 @@ IGNORED: tuple[Ignored, ...] = (
     unsupported(
         "auto_config.enabled auto_config.authorization.* auto_config.intro_token auto_config.intro_token_file"
         " auto_config.server_addresses auto_config.dns_sans auto_config.ip_sans",
-        "agents get no settings from the servers: use `join_token`, and set `acl` and `tls` on every agent"),
+        "use `join_token`, and set `tls` on every agent; the servers decide the ACL policy"),
 
     # ACLs
     harmless("acl.policy_ttl acl.role_ttl acl.token_ttl acl_ttl acl.disabled_ttl acl_disabled_ttl",

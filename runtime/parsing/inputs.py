@@ -96,7 +96,7 @@ def read_json(name: str, chars_max: int = TEXT_CHARS_MAX) -> Any:
 
 
 def parse_json(text: str, name: str = "") -> Any:
-    """Return the value in JSON text. Numbers and surrogates are limited as in `runtime/parsing/hcl.py`."""
+    """Return the value in JSON text. Depth, numbers and surrogates are limited as in `runtime/parsing/hcl.py`."""
     import json
 
     from rostra.runtime.parsing import hcl
@@ -121,8 +121,20 @@ def parse_json(text: str, name: str = "") -> Any:
     except UnicodeEncodeError:
         raise InputError(name, hcl.LONE_SURROGATE) from None
     except RecursionError:
-        raise InputError(name, "it is nested too deeply") from None
+        raise InputError(name, hcl.TOO_DEEP) from None
+    if _depth(value) > hcl.NESTING_MAX:
+        raise InputError(name, hcl.TOO_DEEP)
     return value
+
+
+def _depth(value: object) -> int:
+    """Return how many lists and objects are nested in a JSON value."""
+    level = [value]
+    depth = 0
+    while containers := [one for one in level if isinstance(one, list | dict)]:
+        level = [item for one in containers for item in (one.values() if isinstance(one, dict) else one)]
+        depth += 1
+    return depth
 
 
 def read_secret(name: str) -> str:

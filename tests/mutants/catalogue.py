@@ -848,7 +848,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "MOVED.5",
         "the list of another server counts as if each of those in it had said where it is",
-        "server/wiring/parts.py",
+        "server/wiring/server_list.py",
         ("self._peers.hear_say(member.id", "self._peers.hint(member.id"),
         by="tests/cluster/test_membership.py test_outdated_introduction_does_not_replace_address_hint",
     ),
@@ -862,7 +862,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "NAME.2",
         "the session of a key goes on when its name is another's",
-        "server/wiring/server.py",
+        "server/wiring/node_keys.py",
         ("                self._parts.agents.close_displaced(effect.name, effect.key_hash)", "                pass"),
         by="tests/attack/test_enrolment.py test_name_takeover_ends_the_old_keys_connection_and_writes",
     ),

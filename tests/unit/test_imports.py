@@ -124,7 +124,7 @@ LIBRARIES = {
     "grpclib": (
         "agent.proxies.envoy.ads",
         "agent.proxies.envoy.monitoring.grpc_authorization",
-        "cli.commands.service_mesh.probe_http2",
+        "cli.commands.service_mesh.mesh_probes",
     ),
     "lark": ("runtime.parsing.filter",),
     "logging": ("runtime.observability.log",),

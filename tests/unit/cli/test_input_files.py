@@ -91,7 +91,7 @@ def test_long_numbers_and_deep_nesting_are_one_line_that_names_the_file(run, lin
     for value, reason in (
         ("9" * 9000, "a number has 9000 characters"),
         ("1e999", "is too large"),
-        ("[" * 9000, "nested more than 100 levels deep"),
+        ("[" * 9000 + "]" * 9000, "nested more than 100 levels deep"),
         ('"\\ud800"', "half of a surrogate pair"),
     ):
         assert_refused(run(line, f'{{"a": {value}}}'.encode()), reason)
@@ -148,6 +148,7 @@ def test_no_command_reads_stdin_or_a_text_file_by_itself():
         if ast.unparse(node) == "sys.stdin" or (node.attr in ("read_text", "read_bytes") and path.name not in exempt)
         if not ast.unparse(node).startswith("inputs.")
         if not path.match("migration/worker.py")  # its stdin is a pipe from its parent
+        if not path.match("doctor/*.py")  # it examines the host's files
     ]
     assert found == []
 

@@ -120,7 +120,9 @@ def test_json_has_only_finite_numbers(word):
 
 
 def test_deep_nesting_is_refused():
-    assert error_of(inputs.parse_json, "[" * 1_000_000, "f") == "f: it is nested too deeply"
+    assert inputs.parse_json("[" * 100 + "]" * 100)
+    for text in ("[" * 101 + "]" * 101, "[" * 1_000_000):
+        assert error_of(inputs.parse_json, text, "f") == "f: nested more than 100 levels deep"
     with pytest.raises(hcl.SyntaxProblem, match="nested more than 100 levels deep"):
         hcl.parse_hcl("a = " + "[" * 9000, "f")
 
