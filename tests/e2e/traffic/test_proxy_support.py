@@ -6,6 +6,7 @@ from contextlib import closing, suppress
 
 import pytest
 
+from rostra.agent.config import tolerated
 from rostra.connect_proxy.snapshot import port_server_name
 from tests.support.mesh_entries import entry
 from tests.support.processes import EchoServer, Processes, eventually, free_port
@@ -124,6 +125,7 @@ def test_stored_field_fails_diagnostics_and_traffic_flows(processes: Processes):
     assert b"is refused" in agent.api.put("/v1/config", stored).body
     agent.process.stop()
     file.write_text(json.dumps({"config_entries": {"bootstrap": [stored]}}))
+    (agent.data_dir / tolerated.FILE_NAME).unlink()  # as after an upgrade
     agent = processes.restart(agent)
     eventually("the entry is stored", lambda: agent.api.get("/v1/config/service-defaults/db").status == 200, 30)
     assert "EnvoyExtensions[0]" in agent.process.log
