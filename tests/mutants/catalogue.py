@@ -122,7 +122,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ("message = self._only_conflicts(message)", "pass"),
         by="""test_message_filter.py test_h2_a_late_heartbeat_truncates_nothing
         test_message_filter.py test_h2_entries_sent_twice_in_other_batches_truncate_nothing""",
-        seed=23,
+        seed=8,
     ),
     _mutant(
         "H2.2",
@@ -151,7 +151,7 @@ MUTANTS: tuple[Mutant, ...] = (
         FILTER,
         ('"commit_index": min(message["commit_index"], end),', '"commit_index": end,'),
         by="test_message_filter.py test_h2_entries_that_come_again_commit_no_more_than_the_leader_says",
-        seed=4,
+        seed=3,
     ),
     _mutant(
         "H3.1",
@@ -229,7 +229,7 @@ MUTANTS: tuple[Mutant, ...] = (
         JOURNAL,
         ('self._record(META_STRUCT.pack(META, term) + (votedForNodeId or "").encode())', "pass"),
         by="persistence/test_journal.py test_a_reopened_journal_has_its_entries_term_vote_and_commit_index",
-        seed=2,
+        seed=3,
     ),
     _mutant(
         "H5.5",
@@ -286,7 +286,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "            if True:\n                done(seconds or 0.0)",
         ),
         by="test_log.py test_a_failed_disk_stops_the_process_and_nothing_is_acknowledged",
-        seed=1,
+        seed=3,
     ),
     _mutant(
         "H7.3",
@@ -573,7 +573,7 @@ MUTANTS: tuple[Mutant, ...] = (
         REPLICATION,
         ('if message["success"] and message["next_node_idx"] - 1 > self._journal.durable_index:', "if False:"),
         by="test_message_filter.py test_h19_an_answer_counts_when_the_leaders_own_disk_has_the_entry",
-        seed=7,
+        seed=24,
     ),
     _mutant(
         "H19.2",
@@ -904,7 +904,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "",
         ),
         by="test_snapshotting.py test_nothing_is_applied_while_the_tables_are_copied",
-        seed=19,
+        seed=1,
     ),
     _mutant(
         "H22.2",
@@ -956,7 +956,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         by="""test_log.py test_votes_wait_for_the_disk
         test_log.py test_a_follower_answers_heartbeats_while_its_disk_is_slow""",
-        seed=0,
+        seed=3,
     ),
     _mutant(
         "ACK.2",
@@ -988,7 +988,7 @@ MUTANTS: tuple[Mutant, ...] = (
             'follower.echoed = max(follower.echoed, message["r"], self._clock())',
         ),
         by="test_promises.py test_the_lease_counts_from_when_a_round_was_sent_and_not_from_its_answer",
-        seed=19,
+        seed=12,
     ),
     _mutant(
         "LEASE.4",
@@ -1155,7 +1155,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         by="""test_log.py test_a_new_leader_reads_nothing_before_its_first_entry_is_committed
         test_promises.py test_a_new_leader_changes_no_members_before_its_first_entry_is_committed""",
-        seed=1,
+        seed=2,
     ),
     _mutant(
         "MEMBERS.1",
@@ -1378,7 +1378,7 @@ MUTANTS: tuple[Mutant, ...] = (
         JOURNAL,
         ("    if found.position < reached:\n", "    if False:\n"),
         by="test_peer_history.py test_journal_shorter_than_its_recorded_position_is_refused",
-        seed=1,
+        seed=8,
     ),
     _mutant(
         "LIVED.3",
@@ -1560,7 +1560,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "server/state/engine/dedup.py",
         ("        if sequence < known:\n", "        if False:\n"),
         by="tests/unit/server/state/test_store.py test_results_are_forgotten_once_the_client_has_them",
-        seed=10,
+        seed=1,
     ),
     _mutant(
         "PARTS.1",
@@ -1629,7 +1629,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a forced promotion switches a secondary whose primary works",
         "server/federation/primary/promotion.py",
         ("        primary = self._node.followed\n", "        return False\n"),
-        seed=4,
+        seed=0,
     ),
     _procedure_mutant(
         "SITES.8",
@@ -1639,13 +1639,13 @@ MUTANTS: tuple[Mutant, ...] = (
             "not other.lacks_own_changes or",
             "other.own.lineage.position is None or other.own.lineage.position[0] == other.primary or not other.lacks_own_changes or",
         ),
-        seed=15,
+        seed=25,
     ),
     _procedure_mutant(
         "SITES.9",
         "link follow needs -force only for what would disappear",
         "server/federation/primary/following.py",
         ("self._needs_force(other)", "any(own is not None for own, _ in other.differences)"),
-        seed=20,
+        seed=5,
     ),
 )
