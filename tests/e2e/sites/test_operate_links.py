@@ -113,7 +113,7 @@ def test_web_ui_switches_sites_and_keeps_the_last_known_data(pair: Pair) -> None
         tab.field("Value").fill("in the UI")
         assert "rostra kv put -datacenter=dc1 " in tab.command("Save")
         tab.press("Save")
-        tab.page.wait_for_url("**/ui/kv?key=made&dc=dc1")
+        tab.page.wait_for_url("**/ui/kv?dc=dc1&key=made")
         assert pair.primary.api.keys("made")
         assert pair.secondary.api.get("/v1/kv/made").status == 404
 
