@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-TREES = ("agent", "cli/jobs", "connect_proxy", "dns", "runtime", "server", "wire")
+TREES = ("agent", "cli/doctor", "cli/jobs", "connect_proxy", "dns", "runtime", "server", "wire")
 
 #: For each replacement: the functions that it replaces, and the only files that may use them.
 RULES = {
