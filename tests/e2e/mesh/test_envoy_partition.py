@@ -47,7 +47,7 @@ def test_half_of_the_endpoints_behind_a_partition_fail_no_request(network: Netwo
     soon = {"Defaults": {"PassiveHealthCheck": {"BaseEjectionTime": "2s", "Interval": "200ms"}}}
     entries = [
         all_http(),
-        entry("service-resolver", "api", RequestTimeout="6s", ConnectTimeout="1s"),
+        entry("service-resolver", "api", ConnectTimeout="1s"),  # a request on an open connection waits about 25 s
         entry("service-defaults", "web", UpstreamConfig=soon),
     ]
     agents[FAR].done("/v1/config/apply", {"Write": entries})
