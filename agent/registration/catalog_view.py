@@ -1,4 +1,4 @@
-"""What the catalog has of this node: the results of its watches, and the agent's writes that they may not show yet."""
+"""Track this node's rows in the catalog, from watches and from the recent writes that the watches may not show yet."""
 
 import heapq
 import time
