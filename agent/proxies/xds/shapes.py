@@ -320,6 +320,11 @@ def path_test(match: Json) -> Json:
     return {"name": ":path", "string_match": test}
 
 
+def any_spelling_of_parameter(test: Json) -> Json:
+    """Return a header matcher for the requests in which an application may find this `QueryParam`."""
+    return {"name": ":path", "string_match": regex(spellings.with_parameter(test))}
+
+
 def route_matches(match: Json) -> list[Json]:
     """Return Envoy's route matches for an HTTP match: one for each spelling of the names of its query parameters."""
     found = some(path=match.get("PathExact"), prefix=match.get("PathPrefix")) or {"prefix": "/"}

@@ -256,7 +256,12 @@ def test_list_leaves_ambiguous_paths_alone_that_cannot_mean_its_path(restricted:
     assert statuses(restricted, f"{public} {closed}") == each(200, public) | each(403, closed)
 
 
-@pytest.mark.parametrize(("filters", "refused"), [({"ClientNetworks": LISTS}, 403), (requiring("sso"), 401)])
+each_protection = pytest.mark.parametrize(
+    ("filters", "refused"), [({"ClientNetworks": LISTS}, 403), (requiring("sso"), 401)], ids=["networks", "jwt"]
+)
+
+
+@each_protection
 def test_rewrite_leads_past_no_protection(edge: Edge, filters: Any, refused: int) -> None:
     routes = [
         {"Match": {"HTTP": {"PathPrefix": prefix}}, "Destination": {"PrefixRewrite": path}}
@@ -294,23 +299,37 @@ def test_rewriting_rule_stays_open_beside_a_list_for_all_other_paths(edge: Edge)
     assert statuses(edge, f"{public} {closed}") == each(200, public) | each(403, closed)
 
 
-def test_route_with_host_names_hides_no_list_of_its_service(edge: Edge) -> None:
-    rules = [rule(), rule("/admin/public"), rule("/v1/", Filters={"URLRewrite": {"Path": "/"}})]
+@each_protection
+def test_route_with_host_names_hides_no_protection_of_its_service(edge: Edge, filters: Any, refused: int) -> None:
+    rules = [rule(), rule("/admin/public"), rule("/v1/", Filters={"URLRewrite": {"Path": "/"}}), rule("/same")]
     write(edge.agent, entry("http-route", "pub", Parents={"Name": "edge"}, Hostnames="pub.test", Rules=rules))
-    edge.route(*(rule(prefix, Filters={"ClientNetworks": LISTS}) for prefix in ("/", "/admin")))
-    closed = "/admin /ADMIN/x /a/..%2Fadmin /v1/admin"
-    public = "/ /admin/public /v1/ok /a/..%2Fb"
-    assert statuses(edge, f"{closed} {public}", host="pub.test") == each(403, closed) | each(200, public)
-    assert statuses(edge, closed, OFFICE, host="pub.test") == each(200, closed)
+    edge.route(*(rule(prefix, Filters=filters) for prefix in ("/", "/admin", "/job:run", "/same")))
+    closed = "/admin /ADMIN/x /v1/admin /job:run /job%3Arun"
+    public = "/ /admin/public /v1/ok /same/x"
+    assert statuses(edge, f"{closed} {public}", host="pub.test") == each(refused, closed) | each(200, public)
+    assert statuses(edge, closed, OFFICE, host="pub.test", **bearer()["headers"]) == each(200, closed)
+    ambiguous = statuses(edge, "/a/..%2Fadmin /a/..%2Fb", host="pub.test")
+    assert [*ambiguous.values()] == ([403, 200] if "ClientNetworks" in filters else [400, 400])
 
 
-def test_list_of_a_query_covers_its_other_spellings(edge: Edge) -> None:
+def test_route_with_host_names_and_its_own_jwt_needs_no_second_one(edge: Edge) -> None:
+    rules = rule(Filters=requiring("sso"))
+    write(edge.agent, entry("http-route", "pub", Parents={"Name": "edge"}, Hostnames="pub.test", Rules=rules))
+    admins = {"Name": "sso", "VerifyClaims": {"Path": ["role"], "Value": "nobody has it"}}
+    edge.route(rule("/admin", Filters={"JWT": {"Providers": admins}}))
+    assert ask(edge.http, "/admin", **bearer()["headers"]).status == 403
+    assert ask(edge.http, "/admin", host="pub.test", **bearer()["headers"]).status == 200
+
+
+@each_protection
+def test_protection_of_a_query_covers_its_other_spellings(edge: Edge, filters: Any, refused: int) -> None:
     tests = [("debug", "exact", "1"), ("id", "regex", "^[0-9]+$"), ("trace", "present", "")]
     matches = [{"Query": {"Name": name, "Match": way, "Value": value}} for name, way, value in tests]
-    edge.route(rule(), rule(Filters={"ClientNetworks": LISTS}, Matches=matches))
+    edge.route(rule(), rule(Filters=filters, Matches=matches))
     closed = "/?debug=1 /?debug=%31 /?debug=0&debug=1 /?%64ebug=1&a /?id=a&id=1 /?id=%31 /?%74race"
     public = "/ /?debug=0 /?debug=10 /?nodebug=1 /?a=debug=1 /?id=a /?traces"
-    assert statuses(edge, f"{closed} {public}") == each(403, closed) | each(200, public)
+    assert statuses(edge, f"{closed} {public}") == each(refused, closed) | each(200, public)
+    assert statuses(edge, closed, OFFICE, **bearer()["headers"]) == each(200, closed)
 
 
 def test_list_of_one_method_covers_head_and_applies_to_open_connections(edge: Edge) -> None:

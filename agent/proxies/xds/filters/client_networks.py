@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from rostra.acl.ambiguous_paths import ANY_PATH
 from rostra.acl.permission import plain_path, reads_path
-from rostra.agent.proxies.xds import invalid_matches, shapes, spellings
+from rostra.agent.proxies.xds import invalid_matches, shapes
 from rostra.agent.proxies.xds.authorization import rbac
 from rostra.agent.proxies.xds.authorization.rules import ALL, all_of, any_of, deny_policies, negated
 from rostra.agent.proxies.xds.observability import flows
@@ -119,10 +119,7 @@ def _resembling(match: Json, has_precedence: bool, by_path: bool, new_prefix: st
     """Yield RBAC rules for the requests that miss `match`, but which an application may take for one of it."""
     denied = rbac.denied_match(match)
     conditions = [{"header": test} for test in shapes.header_tests(denied)]
-    conditions += [
-        {"header": {"name": ":path", "string_match": regex(spellings.with_parameter(test))}}
-        for test in match.get("QueryParam", ())
-    ]
+    conditions += [{"header": shapes.any_spelling_of_parameter(test)} for test in match.get("QueryParam", ())]
     is_exact = [{"header": test} for test in shapes.header_tests({"Methods": match.get("Methods", ())})]
     if by_path or reads_path(match):
         yield all_of([_path(regex(ANY_PATH)), *_may_lead_to(match, new_prefix), *conditions])

@@ -1,7 +1,7 @@
 """Find the requests that miss a gateway's rule with a JWT, and reach its service through a later rule.
 
-A service may take `/ADMIN` for `/admin`, or HEAD for GET (`acl/equivalents.py`). Such a request keeps the route of the
-later rule, and needs the JWT of the earlier one.
+A service may take `/ADMIN` for `/admin`, `?a=%31` for `?a=1`, or HEAD for GET (`acl/equivalents.py`). Such a request
+keeps the route of the later rule, and needs the JWT of the earlier one.
 """
 
 from collections.abc import Iterator
@@ -19,13 +19,14 @@ def narrowed_to(guarded: Json, later: Json, route: Json) -> Iterator[Json]:
     return _narrowed(route, _equivalents(invalid_matches.widened(guarded), later))
 
 
-def narrowed_to_source(source: Json, route: Json) -> Iterator[Json]:
-    """Yield copies of a route with a rewrite, for all forms of the requests of a match from `rewrites.sources`."""
-    return _narrowed(route, rbac.denied_match(source) or source)
+def narrowed_to_all(guarded: Json, route: Json) -> Iterator[Json]:
+    """Yield copies of a route, for all forms of the requests of an HTTP match whose own rule does not take them."""
+    guarded = invalid_matches.widened(guarded)
+    return _narrowed(route, rbac.denied_match(guarded) or guarded)
 
 
 def _narrowed(route: Json, match: Json) -> Iterator[Json]:
-    for one in shapes.route_matches(match) if match else ():
+    for one in shapes.route_matches(match | {"QueryParam": ()}) if match else ():
         own = dict(route["match"])
         tests = [shapes.path_test(match)]
         if "safe_regex" in one and "prefix" in own and "prefix_rewrite" not in route.get("route", ()):
@@ -33,7 +34,7 @@ def _narrowed(route: Json, match: Json) -> Iterator[Json]:
             prefix = {"prefix": own.pop("prefix"), "ignore_case": own.pop("case_sensitive", True) is False}
             tests = [{"name": ":path", "string_match": prefix}]
             own["safe_regex"] = one["safe_regex"]
-        own |= shapes.some(query_parameters=[*own.get("query_parameters", ()), *one.get("query_parameters", ())])
+        tests += map(shapes.any_spelling_of_parameter, match.get("QueryParam", ()))
         yield shapes.narrowed(route | {"match": own}, *tests, *one.get("headers", ()))
 
 
@@ -46,6 +47,8 @@ def _equivalents(guarded: Json, later: Json) -> Json:
     adds_head = len(denied_methods(methods)) > len(methods) and "HEAD" not in later.get("Methods", ())
     if reads_path(guarded) and not _names_equivalent_path(later, guarded):
         return rbac.denied_match(guarded) | ({} if adds_head else {"Methods": methods})
+    if "QueryParam" in guarded:
+        return guarded | ({"Methods": denied_methods(methods)} if adds_head else {})
     return guarded | {"Methods": ("HEAD",)} if adds_head else {}
 
 

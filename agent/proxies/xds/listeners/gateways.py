@@ -257,6 +257,10 @@ class _BoundRule(NamedTuple):
     def matches(self) -> list[Json]:
         return [*map(_http_match, self.rule.get("Matches", ({},)))]
 
+    @property
+    def is_protected(self) -> bool:
+        return bool(self.tokens or self.networks)
+
 
 class _Ranked(NamedTuple):
     """One match of a rule at one host, with its Envoy routes. Of two matches, the one with the higher rank wins."""
@@ -338,12 +342,13 @@ def _hosts(
         ]
         return sorted(items, key=itemgetter(0), reverse=True)
 
-    of_wildcards = [one for host, its in ranked.items() if "*" in host.domain for one in its if one.bound.networks]
+    of_wildcards = [one for host, its in ranked.items() if "*" in host.domain for one in its if one.bound.is_protected]
     hosts = {}
     for domain, groups in domains.candidates(ranked).items():
-        of_host = [*_with_other_tokens([one for group in groups for one in in_order(group)], verifier)]
+        of_host = [one for group in groups for one in in_order(group)]
         covering = (one for one in of_wildcards if domains.covers(one.host.domain, domain))
         hidden = [one for one in covering if not any(_replaces(item, one) for item in of_host)]
+        of_host = [*_with_other_tokens(of_host, hidden, verifier)]
         hosts[domain] = routes.host(domain, [*first, *_with_networks(of_host, hidden, trusts_hops)])
     return hosts
 
@@ -354,16 +359,19 @@ def _replaces(item: _Ranked, of_wildcard: _Ranked) -> bool:
     return is_same and bool(item.bound.services & of_wildcard.bound.services)
 
 
-def _with_other_tokens(of_host: list[_Ranked], verifier: jwt.Verifier) -> Iterator[_Ranked]:
+def _with_other_tokens(of_host: list[_Ranked], hidden: list[_Ranked], verifier: jwt.Verifier) -> Iterator[_Ranked]:
     """Yield each match with more routes: copies that require the JWT of another rule for the same service.
 
     They take the requests that are equivalent to those of an earlier rule, or are rewritten to those of any rule.
+    `hidden` has the protected matches of the wildcard hosts that cover this host. A rule with another JWT replaces
+    them.
     """
     guarded = [(index, one) for index, one in enumerate(of_host) if one.bound.tokens]
     for index, item in enumerate(of_host):
         bound = item.bound
         copies: list[Json] = []
-        for its_index, other in guarded:
+        covering = [(None, one) for one in hidden if all(token in one.bound.tokens for token in bound.tokens)]
+        for its_index, other in (*guarded, *covering):
             more = [one for one in other.bound.tokens if one not in bound.tokens]
             if not more or not other.bound.services & bound.services:
                 continue
@@ -372,13 +380,16 @@ def _with_other_tokens(of_host: list[_Ranked], verifier: jwt.Verifier) -> Iterat
                 demanding = _configured(route, demands["typed_per_filter_config"]) | {"metadata": demands["metadata"]}
                 # If Envoy rejects the other rule's match, that rule refuses the requests.
                 demanding[ORIGIN] = Origin(other.bound.origin, has_default=True)
-                if its_index < index:
-                    copies += equivalent_requests.narrowed_to(other.match, item.match, demanding)
+                match = other.match if its_index is not None else _at_port(other.match, other.host.port)
+                if its_index is None and other.rank > item.rank:
+                    copies += equivalent_requests.narrowed_to_all(match, demanding)
+                elif its_index is not None and its_index < index:
+                    copies += equivalent_requests.narrowed_to(match, item.match, demanding)
                 unguarded = (
                     one.match for one in of_host if one.bound.services & bound.services and not one.bound.tokens
                 )
-                for source in rewrites.sources(route, item.match, other.match, unguarded):
-                    copies += equivalent_requests.narrowed_to_source(source, demanding)
+                for source in rewrites.sources(route, item.match, match, unguarded):
+                    copies += equivalent_requests.narrowed_to_all(source, demanding)
         yield item._replace(routes=[*copies, *item.routes])
 
 
@@ -395,7 +406,7 @@ def _filtered(route: Json, rule: Json) -> Json:
 def _with_networks(of_host: list[_Ranked], hidden: list[_Ranked], trusts_hops: bool) -> Iterator[Json]:
     """Yield the routes of one virtual host, each with the `ClientNetworks` of its rule and of the rules nearby.
 
-    `hidden` has the matches with lists at the wildcard hosts that cover this host.
+    `hidden` has the protected matches of the wildcard hosts that cover this host.
     """
     restricted = [(index, one) for index, one in enumerate(of_host) if one.bound.networks]
     by_path = any(reads_path(one.match) or any(rewrites.KEY in its for its in one.routes) for one in of_host)
