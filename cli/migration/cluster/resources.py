@@ -691,6 +691,8 @@ def left_behind(source: Client, target: Client, locked: set[str]) -> Iterator[st
         yield f"the datacenter's name: {both}; DNS names may contain it"
     if sessions := source.get(path("session", "list")):
         yield f"{len(sessions)} sessions: their owners must create new ones"
+    if names := [row["Name"] or row["ID"] for row in source.get(path("query")) or () if row["Session"]]:
+        yield f"{len(names)} prepared queries that end with a session: {first_names(names)}"
     if locked:
         yield f"{len(locked)} locks, whose keys were copied unlocked: {first_names(locked)}"
     entries = _valid_entries(source, ENTRY_KINDS)

@@ -119,7 +119,7 @@ def _front(call: Call) -> int:
         require_closable(ports)
     status = _attach_agent(call, source, ports)
     if not call["preview"] and not status["Redirected"] and _show_problems(status):
-        raise Failed("this host was not fronted: fix these problems, and run the command again")
+        raise Failed("this host is attached, but was not fronted: fix these problems, and run the command again")
     rows = [[protocol.upper(), host_port(host, port), str(front)] for protocol, host, port, front in ports if front]
     say(columns([["Protocol", "Consul's address", "Rostra's port"], *rows]), "")
     if any(port.front and not ipaddress.ip_address(port.host).is_loopback for port in ports):

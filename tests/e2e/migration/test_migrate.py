@@ -172,6 +172,14 @@ def test_copy_warns_if_it_may_not_raise_the_index(sides: Sides) -> None:
     assert "Warning: Indexes and LockIndex do not continue" in done.out, done
 
 
+def test_copy_names_the_queries_that_it_skips_for_their_session(sides: Sides) -> None:
+    session = sides.consul("PUT", "/v1/session/create")["ID"]
+    sides.consul("POST", "/v1/query", {"Name": "temporary", "Session": session, "Service": {"Service": "web"}})
+    done = sides.migrate("cluster", f"-token={MANAGEMENT}")
+    sides.consul("PUT", f"/v1/session/destroy/{session}")
+    assert "1 prepared queries that end with a session: temporary" in done.out, done
+
+
 def test_source_and_destination_cannot_be_confused(sides: Sides) -> None:
     consul = sides.source[0].removeprefix("-from=")
     done = sides.agent.rostra("migrate", "cluster", f"-http-addr={consul}", *sides.source)

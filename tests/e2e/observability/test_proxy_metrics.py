@@ -92,6 +92,19 @@ def test_idle_connections_do_not_block_prometheus(host: Host) -> None:
         assert idle[0].recv(1) == b""
 
 
+def test_malformed_and_finished_requests_evict_no_slow_client(host: Host) -> None:
+    malformed = (b"\x16\x03\x01\r\n\r\n", b"GET /metrics HTTP/1.1\r\nContent-Length: x\r\n\r\n", b"GET /" + b"a" * 9000)
+    with socket.create_connection(host.page, 60) as slow:
+        slow.sendall(b"GET /metrics HTTP/1.1\r\n")
+        for request in malformed * CONNECTIONS_MAX:
+            with socket.create_connection(host.page, 60) as other, other.makefile("rb") as response:
+                other.sendall(request)
+                assert response.read().split()[1] == b"400"
+            assert ask(host.page, "/other").status == 404
+        slow.sendall(b"Host: localhost\r\n\r\n")
+        assert slow.recv(12) == b"HTTP/1.1 200"
+
+
 def test_browser_under_a_foreign_name_gets_no_metrics(host: Host) -> None:
     browser = {"User_Agent": "Mozilla/5.0 (X11) Gecko/20100101"}
     foreign = {"Host": f"page.test:{host.page[1]}"}
