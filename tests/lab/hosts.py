@@ -23,6 +23,7 @@ PACKAGES = (
     "systemd,systemd-sysv,dbus,iproute2,python3,python3-venv,openssh-server,nftables,ca-certificates,procps,dnsutils"
 )
 NETWORK = "10.77.0"
+CACHES = Path(__file__).with_name("caches")
 _ROOTS = (Path("/sys/fs/cgroup/unified"), Path("/sys/fs/cgroup/systemd"), Path("/sys/fs/cgroup"))
 #: Version 2 first: from there a host is frozen and killed.
 CGROUPS = [root for root in _ROOTS if (root / "cgroup.procs").exists()][:2]
@@ -218,6 +219,10 @@ class Lab:
         (root / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
         (root / "root/.ssh").mkdir(mode=0o700, exist_ok=True)
         (root / "root/.ssh/authorized_keys").write_text(self.key.with_suffix(".pub").read_text())
+        if tree == self.tree:  # on the other systems, Python stays as it is
+            site_packages = root / "usr/lib/python3/dist-packages"
+            shutil.copy(CACHES / "zip_bytecode.py", site_packages)
+            (site_packages / "zip_bytecode.pth").write_text("import zip_bytecode\n")
         host.boot()
 
     def close(self) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from tests.support.waiting import PATIENCE
 
 ANSIBLE = PROGRAMS
 TREES = Path(os.environ.get("ROSTRA_LAB", REPO / "build" / "lab"))
+_MODULE_ARCHIVES = "module-archives"
 
 
 @dataclass
@@ -71,6 +73,8 @@ class Ansible:
         ssh = "-o ControlMaster=auto -o ControlPersist=30 -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
         env = {
             **{name: value for name, value in os.environ.items() if not name.startswith(("ANSIBLE_", "PYTHON", "PWD"))},
+            "ANSIBLE_CALLBACK_PLUGINS": str(hosts.CACHES / "callbacks"),
+            "LAB_MODULE_ARCHIVES": str(self.lab.directory / _MODULE_ARCHIVES),
             "ANSIBLE_COLLECTIONS_PATH": str(self.lab.directory / "collections"),
             "ANSIBLE_HOST_KEY_CHECKING": "False",
             "ANSIBLE_PIPELINING": "True",
@@ -125,6 +129,8 @@ def released_collection(version: str = VERSIONS[-1]) -> Path:
 
 def installed(lab: hosts.Lab, source: Path = REPO / "deploy/ansible") -> None:
     """Install the collection for `play`, in place of any other version."""
+    shutil.rmtree(lab.directory / _MODULE_ARCHIVES, ignore_errors=True)
+    (lab.directory / _MODULE_ARCHIVES).mkdir()
     env = {**os.environ, "ANSIBLE_HOME": str(lab.directory / "ansible")}
     words = ["collection", "install", "--offline", "--force", str(source), "-p", str(lab.directory / "collections")]
     subprocess.run([ANSIBLE / "ansible-galaxy", *words], env=env, check=True, capture_output=True)
