@@ -117,11 +117,11 @@ def test_near_instances_are_preferred_while_they_are_healthy(fleet: Fleet) -> No
 
 def test_partitioned_host_or_killed_envoy_fails_no_request(fleet: Fleet) -> None:
     # Without a limit on each attempt, a request on an open connection would wait for the frozen Envoy.
-    limited = {"Destination": {"NumRetries": 2, "PerTryTimeout": "1s", "RequestTimeout": "6s"}}
+    limits = {"NumRetries": 2, "PerTryTimeout": "1s", "RequestTimeout": "6s"}
+    limited = {"Destination": limits | {"ResponseHeaders": {"Set": {"x-limited": "yes"}}}}
     resolver = entry("service-resolver", "api", ConnectTimeout="1s")
     write(fleet.agents["far"], resolver, entry("service-router", "api", Routes=[limited]))
-    routes = partial(fleet.agents["here"].said, "proxy", "routes", "-format=json", "web")
-    eventually("the caller has the route", lambda: "per_try_timeout" in routes())
+    eventually("the caller's Envoy uses the route", lambda: ask(fleet.web).headers["x-limited"])
     (envoy,) = fleet.envoys("near")
     with calling(fleet.web) as answers:
         freeze(envoy)
