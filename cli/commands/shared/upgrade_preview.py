@@ -87,6 +87,7 @@ def _subjects(config: Config) -> _Subjects:
         "the entries' owners": _of_owners,
         "timeouts and failover": _of_traffic,
         "intentions for requests": _of_permissions,
+        "the gateways' JWT rules": _of_jwt_rules,
         "ACL policies": weakened_policies,
         "auth methods": _of_auth_methods,
         "prepared queries": _of_queries,
@@ -242,6 +243,16 @@ def _of_permissions(client: Client, config: Config) -> Iterator[str]:
 
     entries, _ = read_cluster(client, DECIDING_KINDS)
     return (one.message for one in stricter_results(entries, default_allows(client), federated_origins(client)))
+
+
+def _of_jwt_rules(client: Client, config: Config) -> Iterator[str]:
+    for route in client.get(path("config", "http-route")) or ():
+        holders = (one for rule in route.get("Rules") or () for one in (rule, *(rule.get("Services") or ())))
+        if any((one.get("Filters") or {}).get("JWT") for one in holders):
+            yield (
+                f"the JWT rules of the http-route {route['Name']} will also cover other spellings of their paths and"
+                " queries, and other rules that lead to those paths. Give a public path a rule of its own"
+            )
 
 
 def _lacks_record_of_denies(shown: dict[str, Any]) -> bool:

@@ -61,7 +61,14 @@ def test_each_host_is_told_its_changes_until_it_has_restarted(processes):
     source = {"Name": "web", "Permissions": [{"Action": "deny", "HTTP": {"PathExact": "/secret"}}]}
     source["Permissions"].append({"Action": "allow", "HTTP": {"PathPrefix": "/"}})
     put(server, "config", {"Kind": "service-intentions", "Name": "shop", "Sources": [source]})
-    says("s1", "no default timeout", "the failover of shop", "web => shop")
+    keys = {"Remote": {"URI": "https://127.0.0.1:1/keys"}}
+    put(server, "config", {"Kind": "jwt-provider", "Name": "sso", "Issuer": "sso", "JSONWebKeySet": keys})
+    for name, filters in (("staff", {"JWT": {"Providers": [{"Name": "sso"}]}}), ("open", {})):
+        rule = {"Matches": [{"Path": {"Match": "prefix", "Value": f"/{name}"}}], "Services": [{"Name": "shop"}]}
+        route = {"Kind": "http-route", "Name": name, "Parents": [{"Name": "door"}]}
+        put(server, "config", route | {"Rules": [rule | {"Filters": filters}]})
+    says("s1", "no default timeout", "the failover of shop", "web => shop", "JWT rules of the http-route staff")
+    assert "http-route open" not in str(changes("s1"))
     says("s1", "flap damping", "health guard", "policy typo", "query q", "CAFile", "owner 'mesh'")
     put(bare, "agent/check/register", {"Name": "job", "Args": ["true"], "Interval": "1h"})
     says("bare", "will ask for tokens too", "SERVFAIL", "script check job will be critical")
