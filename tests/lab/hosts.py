@@ -219,11 +219,12 @@ class Lab:
         (root / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
         (root / "root/.ssh").mkdir(mode=0o700, exist_ok=True)
         (root / "root/.ssh/authorized_keys").write_text(self.key.with_suffix(".pub").read_text())
+        host.boot()
         if tree == self.tree:  # on the other systems, Python stays as it is
             site_packages = root / "usr/lib/python3/dist-packages"
             shutil.copy(CACHES / "zip_bytecode.py", site_packages)
             (site_packages / "zip_bytecode.pth").write_text("import zip_bytecode\n")
-        host.boot()
+            host.said("python3", "-c", "import zip_bytecode")  # or its bytecode would look like a play's file
 
     def close(self) -> None:
         for host in self.hosts.values():
