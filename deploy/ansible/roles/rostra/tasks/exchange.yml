@@ -107,7 +107,7 @@
           {{ inventory_hostname }} stays on {{ rostra_model.version }}, and the upgrade has stopped:
           {{ ansible_failed_result.msg | default('') }}. It cannot be rolled back: this last server raised the cluster's feature level
           beyond what {{ rostra_proven.stat.lnk_target }} supports. Fix the problem, and run the play again
-      when: rostra_model.is_server and rostra_level | int > rostra_before.level
+      when: rostra_model.is_server and rostra_coming_level | int > rostra_before.level
 
     - name: Stop the units # an agent that starts before its server would start its own server process
       ansible.builtin.systemd_service:

@@ -11,11 +11,28 @@
   ansible.builtin.include_tasks: healthy.yml
   when: rostra_model.is_server
 
+- name: Read the feature level while an agent answers # it decides whether an upgrade can be rolled back
+  ansible.builtin.include_tasks: level.yml
+  when: rostra_model.is_server and rostra_before.level is defined
+
 - name: Restart the agent
   ansible.builtin.systemd_service:
     name: rostra.service
     state: restarted
     daemon_reload: true
+  register: rostra_agent_restart
+  failed_when: rostra_agent_restart is failed and 'rostra.service canceled' not in rostra_agent_restart.msg
+
+- name: Wait for a slow agent # noqa: command-instead-of-module
+  # The unit's time limit has cancelled the restart to close the ports, and starts the agent again.
+  ansible.builtin.command:
+    argv: [systemctl, is-active, rostra.service]
+  register: rostra_agent_state
+  until: rostra_agent_state.rc == 0
+  retries: "{{ rostra_model.upgrade_timeout }}"
+  delay: 1
+  changed_when: true
+  when: "'canceled' in rostra_agent_restart.msg | default('')"
 
 - name: Wait until all servers are healthy again
   ansible.builtin.include_tasks: healthy.yml
