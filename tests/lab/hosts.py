@@ -210,7 +210,8 @@ class Lab:
     def _install(self, host: Host, tree: Path) -> None:
         name = host.name
         directory = host.directory
-        layers = f"lowerdir={tree},upperdir={directory}/upper,workdir={directory}/work"
+        # `cut_power` loses no page of the cache, so a sync would only wait for this machine's disk.
+        layers = f"lowerdir={tree},upperdir={directory}/upper,workdir={directory}/work,volatile"
         run("mount", "-t", "overlay", "overlay", "-o", layers, str(directory / "root"))
         root = directory / "root"
         (root / "etc/machine-id").write_text(uuid.uuid4().hex + "\n")
