@@ -79,12 +79,13 @@ async def test_sessions_are_renewed_and_expire_without_a_change_of_the_state(ser
     session_id = str(uuid.uuid4())
     await node.own_write(CreateSession(id=session_id, node="s1", ttl_ms=10_000, node_checks=()))
     await eventually(lambda: leader._resting.get(DUTY) == leader._progress())
-    assert "sessions of failed nodes" not in leader._resting
+    await eventually(lambda: "sessions of failed nodes" not in leader._resting)  # it may wake a tick later
     created_index = node.store.session_seen(session_id)
 
     leader.sessions.renew(session_id)
     await eventually(lambda: node.store.session_seen(session_id) > created_index)
     await eventually(lambda: leader._resting.get(DUTY) == leader._progress())
+    assert "sessions of failed nodes" not in leader._resting
 
     node.session_seen[session_id] -= 100
     await eventually(lambda: not node.tables.sessions.rows)
