@@ -1,5 +1,7 @@
 """A cluster that the previous release installed with its own collection upgrades to this version under load."""
 
+import re
+
 import pytest
 
 from rostra import __version__
@@ -33,7 +35,10 @@ def test_upgrade_fails_no_call_and_the_play_still_owns_its_denies(lab, wheelhous
     play(ansible, "site")
     eventually("a call passes", lambda: lab.hosts["web-1"].said(*REACH) == "200\n", 30, 1)
     installed(lab)
-    assert set(ansible.changed(play(ansible, "site", "--check")).values()) == {(0, 0)}
+    preview = play(ansible, "site", "--check", "--diff")
+    assert set(ansible.changed(preview).values()) == {(1, 0)}
+    changed_files = re.findall(r"(?m)^--- before: (\S+)", preview.stdout)
+    assert set(changed_files) == {"/etc/systemd/system/rostra.service"}, preview.stdout
     common["rostra_wheelhouse"] = str(wheelhouse)
 
     with under_load(lab.hosts, {"web-1": (5, 20, 20)}, "api.service.consul") as loads:
