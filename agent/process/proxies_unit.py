@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 
 from rostra.agent.config import Config, ConfigErrors, load
@@ -22,12 +23,16 @@ from rostra.runtime.storage.data_directory import DataDirectory
 from rostra.wire.errors import BadRequest, RostraError
 
 LOOK_EVERY_S = 0.25
+#: Other code imports these at their first use. By then, an upgrade may have replaced or deleted this process's files.
+_USED_LATER = ("aiohttp", "array", "concurrent.futures.thread", "ctypes", "structlog", "tempfile")
 
 
 def main(argv: Sequence[str]) -> int:
     """Run `rostra connect proxies` with the agent's flags. Return 0 after SIGINT or SIGTERM, 1 if it cannot start."""
     log_queue.protect_streams()
     core_dumps.disable()
+    for module in _USED_LATER:
+        import_module(module)
     try:
         config = load(argv)
         _log.configure(config.log_level, as_json=config.log_json)

@@ -110,7 +110,8 @@ def script_values(root: Path, invoke: str) -> dict[str, object]:
         "oldest_release": rule["OLDEST_RELEASE"],
         "remedy": rule["UPGRADE_REMEDY"],
     }
-    return values | {"steps": filled("scripts/steps.sh.j2", invoke=invoke, **values)}
+    python = site_packages(root).parent.name
+    return values | {"steps": filled("scripts/steps.sh.j2", invoke=invoke, python=python, **values)}
 
 
 def _requested(given: argparse.Namespace, architecture: str, scratch: Path) -> Iterator[Package]:

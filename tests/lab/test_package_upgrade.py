@@ -4,7 +4,6 @@ import json
 import shutil
 import socket
 import subprocess
-import sys
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -17,8 +16,7 @@ from tests.lab import hosts, packaged
 from tests.lab.checkout import write_files
 from tests.lab.packaged import connect, get, main_pid, served_connection, service, serving_processes
 from tests.support.lab.builds import built
-from tests.support.lab.collection import released_source
-from tests.support.lab.packages import UNITS, install, released_wheels
+from tests.support.lab.packages import UNITS, install, released_package
 from tests.support.processes import eventually
 from tests.support.releases import LEVELS
 from tests.support.releases import PREVIOUS_LEVEL_VERSION as PREVIOUS
@@ -41,10 +39,7 @@ SERVICES = {
 
 @pytest.fixture(scope="module")
 def previous(lab: hosts.Lab) -> Path:
-    """The previous release's package, from its own builder, for the hosts' Python. It needs the git history."""
-    program = "import deb, pathlib, sys; deb.PYTHON = 'python3.11'; print(deb.build(*map(pathlib.Path, sys.argv[1:])))"
-    words = (sys.executable, "-c", program, str(released_wheels(PREVIOUS)), str(lab.directory))
-    return Path(hosts.run("env", f"PYTHONPATH={released_source(PREVIOUS)}/deploy/packages", *words).strip())
+    return released_package(PREVIOUS, lab.directory)
 
 
 @pytest.fixture(scope="module")
@@ -161,11 +156,13 @@ def wait_for_new_proxies(host: hosts.Host, before: set[str], python: str) -> Non
     """Wait until the supervisor has started another Envoy, and a built-in proxy with this Python. s2 has none."""
     wanted = {ENVOY} if host.name == "s2" else {ENVOY, python}
 
-    def new_programs() -> set[str]:
+    def has_new_proxies() -> bool:
         links = [f"/proc/{pid}/exe" for pid in serving_processes(host) - before]
-        return set(host.call("readlink", *links).stdout.split())
+        programs = set(host.call("readlink", *links).stdout.split())
+        assert programs == wanted, host.said("journalctl", "--unit=rostra-proxies", "--lines=30")
+        return True
 
-    eventually(f"{host.name} has new proxies", lambda: new_programs() == wanted, 60, 0.5)
+    eventually(f"{host.name} has new proxies", has_new_proxies, 60, 0.5)
 
 
 def open_connections(stack: ExitStack, host: hosts.Host) -> list[socket.socket]:

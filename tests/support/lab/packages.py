@@ -80,3 +80,10 @@ def released_wheels(version: str) -> Path:
                 tar.extractall(partial, wanted)
             partial.rename(wheels)
     return wheels
+
+
+def released_package(version: str, directory: Path) -> Path:
+    """Build a release's Debian package with its own builder, for the hosts' Python. It needs the git history."""
+    program = "import deb, pathlib, sys; deb.PYTHON = 'python3.11'; print(deb.build(*map(pathlib.Path, sys.argv[1:])))"
+    words = (sys.executable, "-c", program, str(released_wheels(version)), str(directory))
+    return Path(hosts.run("env", f"PYTHONPATH={released_source(version)}/deploy/packages", *words).strip())
