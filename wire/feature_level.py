@@ -17,8 +17,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-#: The levels of stored data, by release: 0.1.0 has 2, 0.2.0 has 4, 0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 9, 0.6.0 has 10
-#: and 0.7.0 has 11. Development builds wrote the other levels. `server/state/replay_rules.py` says how they differ.
+#: The levels of stored data, by release: 0.1.0 has 2, 0.2.0 has 4, 0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 9, 0.6.0 has 10,
+#: 0.7.0 has 11 and 0.8.0 has 12. Development builds wrote the other levels. `server/state/replay_rules.py` says how
+#: they differ.
 #: 12:
 #:    The `hash` of a token's block. `acl.delete-method` leaves none of the method's tokens, or is refused.
 #:    `check_revocations` and `revoked` in the RPC methods of a restore.
