@@ -59,7 +59,8 @@ def packages_of(archive: Path, suffix: str = "deb") -> list[Path]:
 
 
 def start_application(host: hosts.Host, *arguments: str) -> None:
-    write_files(host.directory / "root", {"opt/application": APPLICATION})
+    if not (host.directory / "root/opt/application").exists():  # an instance that is starting would read an empty file
+        write_files(host.directory / "root", {"opt/application": APPLICATION})
     host.said("systemd-run", "--gid=rostra", "/opt/application", *arguments)
 
 
