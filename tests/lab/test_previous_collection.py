@@ -1,4 +1,4 @@
-"""This collection takes over the hosts that a released one installed."""
+"""This collection takes over the hosts that the oldest supported one installed."""
 
 import re
 
@@ -25,10 +25,10 @@ open("/run/response", "wb").write(connection.recv(12))
 
 
 def test_takeover_changes_only_the_units_and_closes_no_connection(lab):
-    installed(lab, released_collection())
+    installed(lab, released_collection(VERSIONS[0]))
     about = {name: {"ansible_host": lab.add(name).address, "rostra_services": [SERVICES[name]]} for name in SERVICES}
     common = {
-        "rostra_wheelhouse": str(released_wheelhouse(VERSIONS[-1])),
+        "rostra_wheelhouse": str(released_wheelhouse(VERSIONS[0])),
         "ansible_user": "root",
         "ansible_python_interpreter": "/usr/bin/python3",
         "rostra_intentions": [{"source": "web", "destination": "api"}],
@@ -57,7 +57,7 @@ def test_takeover_changes_only_the_units_and_closes_no_connection(lab):
 
 def test_host_that_never_had_the_release_goes_back_with_that_releases_collection(lab, wheelhouse):
     installed(lab)
-    release = VERSIONS[-1]
+    release = VERSIONS[0]
     host = lab.add("s1")
     variables = {"ansible_host": host.address, "ansible_user": "root", "rostra_wheelhouse": str(wheelhouse)}
     variables["rostra_max_feature_level"] = LEVELS[release]
@@ -66,7 +66,7 @@ def test_host_that_never_had_the_release_goes_back_with_that_releases_collection
     variables["rostra_wheelhouse"] = str(released_wheelhouse(release))
     assert f"with the collection of {release}" in ansible.play("upgrade").stdout
 
-    installed(lab, released_collection())
+    installed(lab, released_collection(release))
     play(ansible, "upgrade")
 
     assert host.said("rostra", "version").startswith(f"Rostra v{release}\n")

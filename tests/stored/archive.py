@@ -47,6 +47,11 @@ LINK_LEVEL = 5
 ATTACHMENT_LEVEL = 6
 OFFLINE_LEVEL = 7
 OFFLINE_HTTP_LEVEL = 8
+EXPECTED_STATUSES_LEVEL = 12
+ROUTE_DEFAULTS_LEVEL = 12
+
+#: A stored check that passes only because it expects status 404.
+EXPECTING_CHECK = "expects-404"
 
 #: The tar header with a file's size before its trailing zeros were cut. Journals are mostly zeros.
 _SIZE = "comment"

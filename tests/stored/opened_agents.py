@@ -14,6 +14,7 @@ from rostra.wire.feature_level import LEVEL
 from tests.stored.archive import (
     ACL_LEVEL,
     ATTACHMENT_LEVEL,
+    EXPECTING_CHECK,
     OFFLINE_HTTP_LEVEL,
     OFFLINE_LEVEL,
     Archive,
@@ -89,6 +90,10 @@ class _Site:
         checks = released["agent/checks"]
         if RESERVED_CHECK in checks:
             checks[f"renamed:{RESERVED_CHECK}"] = checks.pop(RESERVED_CHECK) | {"CheckID": f"renamed:{RESERVED_CHECK}"}
+        if EXPECTING_CHECK in checks:
+            del checks[EXPECTING_CHECK]["Output"]
+            checks[EXPECTING_CHECK]["Status"] = "passing"
+            eventually("it passes", lambda: self.get(client, "agent/checks")[EXPECTING_CHECK]["Status"] == "passing")
         found = read_all(client, released, self._token)
         _expect_same(released, found)
         assert found["agent/checks"].keys() == checks.keys(), found["agent/checks"].keys()

@@ -93,7 +93,8 @@ async def _check_three(archive: Archive, scene: str, order: list[str], tail: dic
 
 
 async def _check_data(node: Node, server: Server) -> None:
-    await eventually(lambda: server.node.tables.level == LEVEL and not server.node.is_initializing, 30)
+    await eventually(lambda: server.node.is_leader and not server.node.is_initializing, 30)
+    await eventually(lambda: server.node.tables.level == LEVEL, 30)
     released = read_packed(node.state_file)["rows"]
     found = row_differences(released, server.node.tables, LASTING)
     assert not found, "\n".join(found)

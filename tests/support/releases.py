@@ -17,9 +17,9 @@ RELEASES = Path(__file__).resolve().parents[1] / "releases"
 #: All tests share one copy of each release, because compiling its modules takes seconds.
 UNPACKED = RELEASES.parents[1] / "build/kept-releases"
 #: The releases that run in one cluster with this version, oldest first, each with its feature level.
-LEVELS = {"0.7.0": 11}
+LEVELS = {"0.7.0": 11, "0.8.0": 12}
 #: The commit of each release. Only the lab needs it, for the Ansible collection, which the wheel lacks.
-COMMITS = {"0.7.0": "d4864fa505f6258dc98561263efddd1dcdf288d0"}
+COMMITS = {"0.7.0": "d4864fa505f6258dc98561263efddd1dcdf288d0", "0.8.0": "117bb2c5beab8ac0b1564c1db69dc895df24e38e"}
 VERSIONS = list(LEVELS)
 #: The first release of the feature level before this version's. `VERSIONS[-1]` may have this version's level.
 PREVIOUS_LEVEL_VERSION = next(version for version, level in LEVELS.items() if level == LEVEL - 1)

@@ -81,9 +81,10 @@ def test_release_reads_the_files_that_held_nodes_wrote(processes: Processes, ver
         mesh = register(client, api, token=token)
         call(client, "PUT", "agent/service/register", {"Name": "db", "Check": {"TTL": "1h"}}, token)
         call(client, "PUT", "agent/check/warn/service:db", None, token)
-        check = {"Name": "new", "HTTP": f"http://{client.host}:1/", "Interval": "1h", "ExpectedStatuses": [401]}
-        for kind, body in (("check", check), ("service", {"Name": "new", "Check": check})):
-            assert "needs feature level 12" in client.api.put(f"/v1/agent/{kind}/register?token={token}", body).text
+        if LEVELS[version] < 12:
+            check = {"Name": "new", "HTTP": f"http://{client.host}:1/", "Interval": "1h", "ExpectedStatuses": [401]}
+            for kind, body in (("check", check), ("service", {"Name": "new", "Check": check})):
+                assert "needs feature level 12" in client.api.put(f"/v1/agent/{kind}/register?token={token}", body).text
         call(client, "PUT", "agent/service/maintenance/db?enable=true", None, token)
         eventually("web reaches api", mesh.greeted, 30)
         written = read_all(client, reads, token)

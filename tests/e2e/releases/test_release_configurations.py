@@ -71,7 +71,7 @@ def write(configuration: dict[str, Any], directory: Path, certificates: Path) ->
     for name, text in files.items():
         made(directory / name).write_text(text)
     for key, path in re.findall(r'(\w+_file)"?\s*[=:]\s*"([^"]+)"', "\n".join([*flags, *files.values()])):
-        shutil.copy(certificates / TLS_FILES[key], made(directory / path))
+        shutil.copy(certificates / TLS_FILES[key.removeprefix("tls_")], made(directory / path))
     return flags
 
 

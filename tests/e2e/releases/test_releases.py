@@ -7,6 +7,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from rostra.server.state import replay_rules
 from rostra.server.state.commands import COMMANDS
 from rostra.server.state.discovery.catalog import Deregister
 from rostra.server.state.discovery.health_guard import SetGuard
@@ -115,7 +116,7 @@ def test_release_reaches_the_same_state_and_reads_ours_at_its_feature_level(vers
     assert tables(msgpack.unpackb(run_in(old, LOAD, msgpack.packb(ours)))) == tables(ours)
 
 
-@each_release
+@pytest.mark.parametrize("version", [one for one in VERSIONS if LEVELS[one] < replay_rules.GUARD_OFF_BY_DEFAULT])
 def test_release_holds_the_same_instances_without_settings_of_the_health_guard(version: str, tmp_path: Path) -> None:
     commands = [SAMPLES[Bootstrap.kind], RaiseLevel(LEVELS[version]), SetGuard(50)]
     commands += [*map(instance, range(5)), *map(report, range(5))]

@@ -58,7 +58,7 @@ def start_release(processes, version):
     (directory / "pyvenv.cfg").touch()
     (directory / "bin").mkdir()
     program = directory / "bin/rostra"
-    program.write_text("import sys\nfrom rostra.agent.proxies.supervisor import main\nsys.exit(main(sys.argv[1:]))")
+    program.write_text("import sys\nfrom rostra.cli.main import main\nsys.exit(main(sys.argv[1:]))")
 
     def install(environment):
         python = directory / "bin/python"
@@ -68,7 +68,7 @@ def start_release(processes, version):
     install(old)
     host = new_host()
     data = directory / "data"
-    argv = [sys.executable, program, f"-data-dir={data}", f"-bind={host}"]
+    argv = [sys.executable, program, "connect", "proxies", f"-data-dir={data}", f"-bind={host}"]
     unit = processes.start(argv, env=old | {"ROSTRA_ENVOY": find_envoy()})
     eventually("the unit runs", (data / "proxies.lock").exists)
     agent = processes.agent("s1", "-server", "-bootstrap-expect=1", ONE_THREAD, data_dir=data, host=host, env=old)

@@ -141,6 +141,7 @@ def semaphores(log: Journal) -> None:
     log.do("lock.close-all", closed_ms=18_000)
     write_holder("second")
     log.lock("jobs/third", "third", flags=SEMAPHORE_FLAGS)
+    write_holder("third")
 
 
 def members(log: Journal) -> None:

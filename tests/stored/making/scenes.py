@@ -12,10 +12,13 @@ from rostra.runtime.tls.secret import generate_secret
 from tests.stored.archive import (
     ACL_LEVEL,
     ATTACHMENT_LEVEL,
+    EXPECTED_STATUSES_LEVEL,
+    EXPECTING_CHECK,
     HOSTS,
     LINK_LEVEL,
     OFFLINE_HTTP_LEVEL,
     OFFLINE_LEVEL,
+    ROUTE_DEFAULTS_LEVEL,
     SEALED_LEVEL,
     THREE,
     Archive,
@@ -56,7 +59,7 @@ LOCAL_READS = ("agent/services", "agent/checks")
 _ATTACH = """
 import dataclasses, json, sys
 from rostra.agent.migration.attachment import Attachment
-attachment = Attachment("http://127.0.1.9:8500", "host-token", service_tokens={"web": "a"}, check_tokens={"ttl": "b"})
+attachment = Attachment("http://127.0.1.9:8500", "host-token", service_tokens={"web": "a"})
 print(json.dumps(dataclasses.asdict(attachment)))
 """
 
@@ -182,6 +185,11 @@ class MainSite:
         put("acl/binding-rule", {"AuthMethod": "jobs", "BindType": "role", "BindName": "reading"})
         put("config", {"Kind": "service-defaults", "Name": "external", "Protocol": "http"})
         put("config", {"Kind": "service-resolver", "Name": "external", "ConnectTimeout": "7s"})
+        if self._level >= ROUTE_DEFAULTS_LEVEL:
+            put("config", {"Kind": "service-defaults", "Name": "slow", "RouteDefaults": {"RequestTimeout": "90s"}})
+            filters = {"ClientNetworks": {"Allow": ["192.0.2.0/24"]}, "MaxRequestBytes": 1000}
+            rule = {"Filters": filters, "ResponseFilters": {"Compress": True}, "Services": [{"Name": "external"}]}
+            put("config", {"Kind": "http-route", "Name": "shop", "Parents": [{"Name": "edge"}], "Rules": [rule]})
         call(server, "POST", "query", {"Name": "nearest", "Service": {"Service": "external"}}, self._token)
         server.said("connect", "ca", "rotate", f"-token={self._token}")
 
@@ -196,6 +204,9 @@ class MainSite:
         put("agent/service/register", {"Name": "db", "Port": 5432, "Tags": ["main"], "Meta": {"team": "a"}})
         put("agent/check/register", {"ID": "db-ttl", "Name": "ttl", "ServiceID": "db", "TTL": "87600h"})
         put("agent/check/update/db-ttl", {"Status": "warning", "Output": "replication lags"})
+        if self._level >= EXPECTED_STATUSES_LEVEL:
+            probe = {"HTTP": f"http://{client.host}:8500/v1/nothing", "Interval": "1s", "ExpectedStatuses": [404]}
+            put("agent/check/register", {"Name": EXPECTING_CHECK, "ServiceID": "db", **probe})
         put("agent/service/maintenance/db?enable=true&reason=vacuum")
         reserved = {"ID": "_service_maintenance:other", "Name": "reserved", "TTL": "87600h", "Status": "passing"}
         with suppress(AssertionError):  # only the first releases accept a reserved ID

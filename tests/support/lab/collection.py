@@ -14,7 +14,7 @@ from tests.lab import hosts
 from tests.support.ansible import PROGRAMS
 from tests.support.lab.builds import locked
 from tests.support.processes import REPO
-from tests.support.releases import COMMITS, VERSIONS
+from tests.support.releases import COMMITS
 from tests.support.waiting import PATIENCE
 
 ANSIBLE = PROGRAMS
@@ -123,7 +123,7 @@ def released_source(version: str) -> Path:
     return source
 
 
-def released_collection(version: str = VERSIONS[-1]) -> Path:
+def released_collection(version: str) -> Path:
     return released_source(version) / "deploy/ansible"
 
 
